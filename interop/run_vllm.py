@@ -16,6 +16,8 @@
   disks       the plugin on engines that share a disk, and its clear of the files of earlier runs
   mp-restarts the plugin while MP servers restart, or drop an idle engine
   mp-sharing  the plugin with MP servers: adapters, new weights, restarts, a sliding window, a slow store, split blocks and odd request fields
+  mp-hybrid   a hybrid model, on MP servers with and without --separate-object-groups
+  mp-variants lookups, pins, deletes, prefetches and a purge by the served name, after an engine's settings have changed
   models      the table of supported models: an engine of each family, with the table's settings
   verify      kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make
   round-robin the hit rate and the time to first token behind round robin, with and without reads from peers
@@ -24,11 +26,10 @@
   apis        the router with completions, chats, responses and messages, which also needs PRODUCTION_STACK
   tenants     the router with adapters, tenants and two models, which needs PRODUCTION_STACK too
   mp          docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts
-  mp-variants lookups, pins, deletes, prefetches and a purge by the served name, after an engine's settings have changed
   routing     the same page: the predictions of POST /query, and the time to first token through vllm-router
   hashing     what 10 GB of files add to a start. It needs an idle machine, and runs only if you name it
 
-The parts up to mp-sharing run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
+The parts up to mp-variants run with every pair of vLLM and LMCache that supports them, and the others with the recommended one. The
 first run installs their official wheels in .interop/. To use your own, set VLLM to its vllm program. All engines run in isolated
 network namespaces, because vLLM and LMCache bind some ports on all addresses.
 
@@ -83,11 +84,11 @@ from real_vllm.tenants import TenantsTest
 from real_vllm.verify import VerifyTest
 
 PARTS_FOR_ALL_PAIRS = ("kernels", "copies", "in-process", "busy", "plugin", "ranks", "sharing", "setups", "starts",
-                       "peers", "nodes", "disks", "mp-restarts", "mp-sharing")
+                       "peers", "nodes", "disks", "mp-restarts", "mp-sharing", "mp-hybrid", "mp-variants")
 PARTS_WITH_PLUGIN = ("kernels", "copies", "plugin", "ranks", "sharing", "setups", "starts", "models", "verify",
                      "round-robin", "deployment", "tenants", "mp", "peers", "nodes", "disks", "routing", "mp-restarts",
-                     "mp-sharing", "hashing", "mp-variants")
-PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "mp-variants", "routing")
+                     "mp-sharing", "mp-hybrid", "hashing", "mp-variants")
+PARTS = (*PARTS_FOR_ALL_PAIRS, "models", "verify", "round-robin", "deployment", "apis", "tenants", "mp", "routing")
 PARTS_WITH_ROUTER = ("apis", "tenants")
 JOB_VARIABLE = "KVCTRL_INTEROP_VLLM_JOB"  # passes a part and its installation into the network namespace
 EXIT_NOT_TESTED = 3
@@ -240,10 +241,10 @@ def obstacle(part: str, installation: install.Installation) -> str | None:
     """Returns the reason why a part does not apply to an installation, if there is one."""
     if part in ("kernels", "copies") and installation.user_supplied:
         return "it needs the official wheels on a CPU"
+    if part.startswith("mp-") and release.numbers(installation.versions["vllm"]) >= (0, 34):
+        return "this vLLM is not supported with MP servers"
     if part in ("mp", "mp-variants", "routing"):
         return None
-    if part in ("mp-restarts", "mp-sharing") and release.numbers(installation.versions["vllm"]) >= (0, 34):
-        return "this vLLM is not supported with MP servers"
     if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8):
         return "this LMCache has no in-process mode"
     if not uses_plugin(part, installation) and release.numbers(installation.versions["vllm"]) >= (0, 34):
@@ -332,6 +333,8 @@ def run_part(part: str, launcher: Launcher, seed: int, output: str | None) -> No
         MPRestartsTest(launcher, seed).run()
     elif part == "models":
         ModelsTest(launcher, seed).run()
+    elif part == "mp-hybrid":
+        ModelsTest(launcher, seed).run_hybrid()
     elif part == "mp-sharing":
         MPSharingTest(launcher, seed).run()
     elif part == "verify":

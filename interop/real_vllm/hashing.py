@@ -44,6 +44,7 @@ def run(launcher: Launcher) -> None:
         start = time.monotonic()
         engine = fixture.add_engine(f"vllm-{number}", model=Model(str(model)), yaml=yaml)
         seconds[name].append(time.monotonic() - start)
+        print(f"  {name}: {seconds[name][-1]:.1f} s", flush=True)
         fixture.stop_engine(engine)
 
     baseline = statistics.median(seconds["no shared store"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -51,11 +52,14 @@ class ModelsTest:
         self._launcher = launcher
         self._outputs = OutputChecker(seed)
         self._dense = Model(launcher.installation.truncated_model, dtype="bfloat16")
-        self._fixture = InProcessFixture(launcher, self._dense, yaml=self._yaml(DENSE, self._dense))
+
+    @functools.cached_property
+    def _fixture(self) -> InProcessFixture:
+        return InProcessFixture(self._launcher, self._dense, yaml=self._yaml(DENSE, self._dense))
 
     def run(self) -> None:
         for scenario in (self.dense, self.sliding_window, self.experts, self.expert_ranks, self.mla_on_each_rank,
-                         self.mla_on_first_rank, self.mla_with_stages, self.hybrid_in_process, self.hybrid):
+                         self.mla_on_first_rank, self.mla_with_stages, self.hybrid_in_process):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         print(f"  {self._outputs.summary()}", flush=True)
@@ -122,10 +126,8 @@ class ModelsTest:
         self._fixture.check_refused_start("vllm-hybrid", "Failed to promote local KV cache specs",
                                           model=model, variables={"TEST_FAMILY": "qwen"})
 
-    def hybrid(self) -> None:
+    def run_hybrid(self) -> None:
         """A hybrid model works only if its MP server has the table's flag. The first server has it, the second not."""
-        self._fixture.kill_replicas()  # The cluster of the in-process engines would only slow the new one.
-        self._fixture.cluster.process.terminate()
         self._launcher.env["TEST_FAMILY"] = "qwen"
         model = self._model("qwen", values_per_token=128)
         server_flags = {NODES[0]: models_table.row_of(HYBRID).settings}
@@ -156,6 +158,12 @@ class ModelsTest:
         self._check_eviction(with_flag, cached=HIT)  # from the server's disk
         verify(fixture.kvctrld, with_flag).expect(PASSED, details=("for a hybrid model",))
         self._check_loss_of_flag(fixture, server_flags)
+
+        fixture.stop_engine(safe)
+        fixture.launch_engine(safe, dataclasses.replace(model, ranks=2))
+        fixture.wait_engine(safe)
+        self._check_hits(with_flag, lambda _: reset_prefix_cache(with_flag), has_states=True)
+        print(f"  {self._outputs.summary()}", flush=True)
 
     def _check_loss_of_flag(self, fixture: MPFixture, server_flags: dict[Node, list[str]]) -> None:
         """A running engine bypasses a server that has restarted without the flag, and returns once it has the flag again."""

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld
 from processes import Process, wait_until
-from real_vllm.client import call, is_healthy
+from real_vllm.client import call, is_healthy, metric_sum
 from real_vllm.launcher import Launcher, wait_healthy
 from real_vllm.model import Model
 from real_vllm.mp_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
-from real_vllm.outputs import CheckFailed
+from real_vllm.outputs import CheckFailed, eventually
 from real_vllm.probes import MPProbes, Switches
 
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
@@ -167,7 +167,11 @@ class MPFixture:
 
     def wait_index_current(self) -> None:
         """Waits until the MP servers are idle and every running replica has indexed as many bytes as the servers hold."""
-        wait_until("the index matches the contents of the MP servers", lambda: all(map(self._index_is_current, NODES)), 60)
+
+        def unsettled() -> dict[str, object]:
+            return {node.server_id: values for node in NODES if (values := self._unsettled(node))}
+
+        eventually("values that show a busy MP server or an outdated index", unsettled, {}, 60)
 
     def engine_log(self, node: Node) -> str:
         return self._engines[node].log()
@@ -184,15 +188,22 @@ class MPFixture:
     def _engine_dir(self, node: Node) -> str:
         return os.path.join(self._run_dir, f"engine-{NODES.index(node) + 1}")
 
-    def _index_is_current(self, node: Node) -> bool:
-        status = call(f"{node.server_url}/status")
-        storage = status["storage_manager"]
+    def _unsettled(self, node: Node) -> dict[str, object]:
+        """Returns the values which show that a server is busy, or that an index differs from its contents.
+
+        A request keeps its blocks until its stores have ended. The server's active_sessions cannot tell: a store that it handles after
+        the end of its request creates the session again, for ten minutes.
+        """
+        if node in self._engines and self._engines[node].running() and (used := metric_sum(node.engine_url, "vllm:kv_cache_usage_perc")):
+            return {"the engine's kv_cache_usage_perc": used}
+        storage = call(f"{node.server_url}/status")["storage_manager"]
         l1 = storage["l1_manager"]
         stores = storage["store_controller"]
-        if status["active_sessions"] or l1["write_locked_count"] or stores["pending_keys_count"] or stores["in_flight_task_count"]:
-            return False
+        counts = {"write_locked_count": l1["write_locked_count"]} | {name: stores[name] for name in ("pending_keys_count", "in_flight_task_count")}
+        if any(counts.values()):
+            return counts
         if l1["memory_usage_ratio"] >= storage["l1_eviction_controller"]["trigger_watermark"]:
-            return False  # An eviction is due.
+            return {"memory_usage_ratio": l1["memory_usage_ratio"]}  # An eviction is due.
         l2_files = os.scandir(os.path.join(self._run_dir, node.l2_dir))
         want = {"l1": l1["memory_used_bytes"], "l2": sum(file.stat().st_size for file in l2_files)}
         for replica in self.cluster.running():
@@ -200,5 +211,5 @@ class MPFixture:
             for module in call(f"{replica.url}/instances/{node.server_id}/usage")["modules"]:
                 indexed[module["tier"]] += module["used_bytes"]
             if indexed != want:
-                return False
-        return True
+                return {"bytes on the server": want, f"bytes in the index of {replica.url}": indexed}
+        return {}

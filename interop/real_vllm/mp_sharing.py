@@ -32,8 +32,6 @@ from real_vllm.outputs import (
 from real_vllm.variants import PLAIN, ModelLink, Variants, negate, tenant
 
 L1_CHUNKS = 128  # so that nothing is evicted
-# A store that begins after its request has ended leaves a session on the server, which then never looks idle.
-STORE_NOTHING = {"kv_transfer_params": {"lmcache.max_offload_tokens": 0}}
 
 
 class MPSharingTest:
@@ -178,7 +176,7 @@ class MPSharingTest:
                 request(A, tokens + SUFFIX)
                 expect("whether a step that reuses no block has waited", probes.has("awaiting-store"), False)
                 longest_prompt = outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS)
-                other = pool.submit(request, A, longest_prompt, **STORE_NOTHING)
+                other = pool.submit(request, A, longest_prompt)
                 wait_until("the other request waits or ends", lambda: probes.has("awaiting-store") or other.done(), 300)
             other.result()
         reset_prefix_cache(A)  # It succeeds once the stores have ended.
