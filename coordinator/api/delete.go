@@ -52,10 +52,14 @@ func (s *Server) deleteMutation(opts replica.RequestOptions, body rest.Values) (
 			return servers.Removed{}, err
 		}
 		skipPinned := request.Tier != "l1" && !request.Force
-		selection := s.selectForDelete(ctx, request.Server, keys, max(prompt.World, 1))
+		selection, err := s.selectForDelete(ctx, request, keys, max(prompt.World, 1))
+		if err != nil {
+			return servers.Removed{}, err
+		}
 		selection.Chunks = int64(numChunks)
 		selection.Keys, selection.Pinned = s.expandObjectGroups(selection.Keys, skipPinned)
-		if len(selection.Keys) == 0 {
+		selection.Unlisted, _ = s.expandObjectGroups(selection.Unlisted, skipPinned)
+		if len(selection.Keys) == 0 && len(selection.Unlisted) == 0 {
 			return servers.Removed{Chunks: selection.Chunks, Skipped: selection.Pinned}, nil
 		}
 		return s.opts.Commander.Delete(ctx, request, selection)

@@ -138,6 +138,42 @@ func TestSuffixes_DeleteCoversEveryVariantUnlessItIsPinned(t *testing.T) {
 	})
 }
 
+func TestSuffixes_DeleteSaysWhatAnIncompleteIndexMayHide(t *testing.T) {
+	rules := []*mpRule{{"DELETE", regexp.MustCompile("^/cache/objects$"), []mpReply{
+		{Status: 200, JSON: map[string]any{"deleted": 4, "skipped": 0, "ok": true}},
+	}}}
+	withUpdatedFleet(t, rules, func(t *testing.T, f *updatedFleet) {
+		wantDelete := func(prompt []uint32, status int, isIncomplete bool) {
+			t.Helper()
+			got := f.send(t, "POST", "/cache/delete", promptBody(prompt, `,"instance_id":"a"`))
+			if got.Code != status || strings.Contains(got.Body.String(), "is incomplete") != isIncomplete {
+				t.Errorf("got %d %s, want %d and incomplete=%t", got.Code, got.Body, status, isIncomplete)
+			}
+		}
+		long := sequence(4 * maxPromptKeys / weightUpdates / 2)
+		wantDelete(f.prompt, 200, false)
+		wantDelete(long, 200, false)
+
+		mustSend(t, f.testReplica, "POST", "/events", `{"batches":[{"instance_id":"a","incarnation":1,"seq":3,`+
+			`"event_type":"store","tier":"l1","backend":"dram","entries":[]}]}`)
+		time.Sleep(time.Second) // virtual time, in which the replica finds the gap
+		f.takeNames(t)
+		wantDelete(long, 400, true)
+		if got := f.takeNames(t); len(got) > 0 {
+			t.Errorf("got deletes of %d variants from a refused request, want none", len(got))
+		}
+
+		// The only keys that the index lists are pinned, but the other variants may hold the prompt too.
+		unlisted := []uint32{9, 9, 9, 9}
+		mustSend(t, f.testReplica, "POST", "/cache/pins",
+			promptBody(unlisted, `,"pin_id":"p","tags":{"revision":"`+suffixOf(weightUpdates)+`"}`))
+		wantDelete(unlisted, 200, true)
+		if got := f.takeNames(t); len(got) != weightUpdates+1 || got["m"+suffixOf(weightUpdates)] > 0 {
+			t.Errorf("got deletes of %v, want all variants except the pinned one", got)
+		}
+	})
+}
+
 // The weights change once more after the latest probe.
 func TestSuffixes_PrefetchIsForTheServersEngine(t *testing.T) {
 	probed, current := "m"+suffixOf(weightUpdates), "m"+suffixOf(7)

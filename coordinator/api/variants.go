@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -18,25 +19,29 @@ import (
 
 // selectForDelete returns a prompt's keys with every suffix under which a server may hold them. prompt has the keys
 // as the request names them, and is not empty.
-func (s *Server) selectForDelete(ctx context.Context, serverID string, prompt []chunks.Key,
-	world int) servers.Selection {
+func (s *Server) selectForDelete(ctx context.Context, r servers.Request, prompt []chunks.Key,
+	world int) (servers.Selection, error) {
 	space := prompt[0].Space()
 	if space.Tags.Suffix() != "" {
-		return servers.Selection{Keys: prompt}
+		return servers.Selection{Keys: prompt}, nil
 	}
 	table := s.opts.Directory.Chunks()
-	running := s.runningSuffixes(ctx, serverID, space.Model, world)
+	running := s.runningSuffixes(ctx, r.Server, space.Model, world)
 	suffixes := slices.Concat([]string{""}, running, table.Suffixes(space))
 	slices.Sort(suffixes)
 	suffixes = slices.Compact(suffixes)
 	if len(suffixes) == 1 {
-		return servers.Selection{Keys: prompt}
+		return servers.Selection{Keys: prompt}, nil
 	}
 
 	// A running engine may have stored chunks whose events are still on the way. For the other suffixes, which can be
 	// many, the index says which keys exist, unless it is incomplete.
-	selection := servers.Selection{Prompt: prompt}
-	mayLackKeys := !s.hasCompleteIndex(serverID)
+	selection := servers.Selection{Prompt: prompt, MayLackVariants: !s.hasCompleteIndex(r.Server, r.Tier)}
+	if selection.MayLackVariants && len(prompt)*len(suffixes) > maxPromptKeys {
+		return servers.Selection{}, badRequest(fmt.Sprintf("the index of MP server %q is incomplete, so the delete "+
+			"would have to name %d keys in each of %d variants, but the limit is %d keys; "+
+			"purge the tenant or the model instead", r.Server, len(prompt), len(suffixes), maxPromptKeys))
+	}
 	var entry chunks.Entry
 	for _, suffix := range suffixes {
 		tags := space.Tags.WithSuffix(suffix)
@@ -46,7 +51,7 @@ func (s *Server) selectForDelete(ctx context.Context, serverID string, prompt []
 			switch {
 			case isRunning || table.Find(key, &entry) || len(table.Groups(key)) > 0:
 				selection.Keys = append(selection.Keys, key)
-			case mayLackKeys && len(selection.Unlisted) < maxPromptKeys:
+			case selection.MayLackVariants:
 				selection.Unlisted = append(selection.Unlisted, key)
 			}
 		}
@@ -54,7 +59,7 @@ func (s *Server) selectForDelete(ctx context.Context, serverID string, prompt []
 	if len(selection.Keys) == 0 {
 		selection.Keys = prompt
 	}
-	return selection
+	return selection, nil
 }
 
 // runningSuffixes returns the suffixes of a server's engines for a model and a world size. If the latest probe has
@@ -69,12 +74,13 @@ func (s *Server) runningSuffixes(ctx context.Context, serverID, model string, wo
 	return suffixes
 }
 
-// hasCompleteIndex reports whether the index has every key of a server and of the pools that it mounts.
-func (s *Server) hasCompleteIndex(serverID string) bool {
+// hasCompleteIndex reports whether the index has every key of a server and, unless the tier is "l1", of the pools that
+// it mounts.
+func (s *Server) hasCompleteIndex(serverID, tier string) bool {
 	d := s.opts.Directory
 	isIncomplete := func(adapter string) bool {
 		pool, found := pools.Reached(d, serverID, adapter)
-		return found && !pools.IsComplete(d, pool)
+		return tier != "l1" && found && !pools.IsComplete(d, pool)
 	}
 	return d.IndexState(serverID) == directory.IndexComplete && !slices.ContainsFunc(d.Adapters(serverID), isIncomplete)
 }

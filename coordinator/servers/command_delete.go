@@ -38,6 +38,8 @@ type Selection struct {
 	Keys []chunks.Key
 	// Unlisted are keys of other variants that an incomplete index may lack. They are deleted too, but not counted.
 	Unlisted []chunks.Key
+	// MayLackVariants is true if the index is incomplete, so that the server may hold variants that it does not know.
+	MayLackVariants bool
 	// Prompt holds the keys of the whole prompt with the request's own tags, or nil if Keys does.
 	Prompt []chunks.Key
 	// Chunks is the prompt's number of chunks, and Pinned the number of keys that were left out because of pins.
@@ -74,6 +76,10 @@ func (c *Commander) Delete(ctx context.Context, r Request, selection Selection) 
 			w.addf("delete did nothing: MP server %q holds no chunk of the prompt that it may delete", r.Server)
 		} else if err == nil && seemsAbsent {
 			w.addf("delete probably did nothing: the index listed none of these chunks for MP server %q", r.Server)
+		}
+		if err == nil && selection.MayLackVariants {
+			w.addf("the index of MP server %q is incomplete, so the prompt may remain for earlier weights or "+
+				"settings of the model; a verified purge removes those too", r.Server)
 		}
 		skipped := selection.Pinned + result.Skipped
 		return Removed{Chunks: selection.Chunks, Deleted: result.Deleted, Skipped: skipped}, result.Deleted, err
