@@ -72,7 +72,7 @@ func TestPromptFileSelectsTheChunks(t *testing.T) {
 			file: `{"prompt":[1],"model":"pinned","kv_transfer_params":{"lmcache.tag.user":"u"}}`,
 			want: []string{`"tags":{"revision":"r1","user":"u"}`},
 		},
-		{file: `{'token_ids': [1], 'cache_salt': 'bob'}`, want: []string{`"cache_salt":"bob"`}},
+		{file: `{'prompt_token_ids': [1], 'cache_salt': 'bob'}`, want: []string{`"cache_salt":"bob"`}},
 	} {
 		for route, command := range promptCommands {
 			args := slices.Concat(command, []string{"--tokens", tt.file}, tt.flags)

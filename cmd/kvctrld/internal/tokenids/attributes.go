@@ -124,8 +124,8 @@ func (a *Attributes) add(name string, raw json.RawMessage) error {
 	var value any
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	decoder.UseNumber()
-	if err := decoder.Decode(&value); err != nil {
-		return fmt.Errorf("cannot read the value of %s: %.60s", name, raw)
+	if err := decoder.Decode(&value); err != nil || !json.Valid(raw) {
+		return fmt.Errorf("cannot read the value of %s, %#.60q: save the request as JSON", name, raw)
 	}
 	if value == nil {
 		return nil
@@ -261,30 +261,20 @@ var (
 	// fieldStart matches a field name up to the start of its value: name=, name: or "name":.
 	fieldStart = regexp.MustCompile(`([A-Za-z][\w.-]*)['"]?[ \t]*[:=][ \t]*`)
 	// fieldValue matches a string, a flat object or list, or a bare word.
-	fieldValue = regexp.MustCompile(`^\s{0,64}(?:` + stringLiteral + `|\{[^{}]*\}|\[[^\[\]]*\])|^[^\s,;(){}\[\]]+`)
-	// yamlScalar matches an unquoted YAML value, which extends to the end of its line and can contain spaces.
-	yamlScalar  = regexp.MustCompile(`^[^\s'"{\[][^\r\n]*`)
+	fieldValue  = regexp.MustCompile(`^\s{0,64}(?:` + stringLiteral + `|\{[^{}]*\}|\[[^\[\]]*\])|^[^\s,;(){}\[\]]+`)
 	quotedValue = regexp.MustCompile(stringLiteral)
 )
 
-// attributesOfText finds the attributes in a log line, a printed Python object, YAML, or JSON of an unknown shape.
+// attributesOfText finds the attributes in vLLM's log, response or printed output.
 func attributesOfText(text string) (Attributes, error) {
 	var a Attributes
 	text = userText.ReplaceAllString(unwrapLogRecord(text), "")
 	for _, m := range fieldStart.FindAllStringSubmatchIndex(text, -1) {
-		nameStart, nameEnd, valueStart := m[2], m[3], m[1]
-		name := text[nameStart:nameEnd]
+		name, valueStart := text[m[2]:m[3]], m[1]
 		if !isAttribute(name) {
 			continue
 		}
 		value := strings.TrimSpace(fieldValue.FindString(text[valueStart:]))
-		startsLine := nameStart == 0 || text[nameStart-1] == '\n'
-		if isYAMLKey := startsLine && text[nameEnd] == ':'; isYAMLKey {
-			if plain := yamlScalar.FindString(text[valueStart:]); plain != "" && strings.Contains(text, "\n") {
-				plain, _, _ = strings.Cut(plain, " #")
-				value = strings.TrimSpace(plain)
-			}
-		}
 		switch kind := attributeByName[normalize(name)]; {
 		case kind == attrAdapter:
 			a.ImpliesNoTags = true // even "lora_request: None" shows that the request used no adapter
@@ -314,26 +304,21 @@ func unwrapLogRecord(text string) string {
 	return text
 }
 
-// literalToJSON converts a Python or YAML value to JSON text. The result is invalid JSON if it cannot be converted.
+// literalToJSON converts a value that Python has printed to JSON text. The result is invalid JSON if it cannot be
+// converted, as for a string without quotes, whose end is unknown.
 func literalToJSON(value string) json.RawMessage {
-	switch {
-	case value == "":
-		return nil
-	case strings.ContainsAny(value[:1], `'"{[`):
-		return json.RawMessage(quotedValue.ReplaceAllStringFunc(value, func(s string) string {
-			if s[0] == '"' {
-				return s
-			}
-			return `"` + strings.NewReplacer(`\'`, `'`, `\\`, `\\`, `"`, `\"`).Replace(s[1:len(s)-1]) + `"`
-		}))
-	}
 	switch value {
-	case "None", "None.", "null": // vLLM ends its log lines with a period
-		return json.RawMessage("null")
-	case "0":
-		return json.RawMessage(value)
+	case "None", "None.": // vLLM ends its log lines with a period
+		value = "null"
+	case "LoRARequest": // Its fields follow.
+		value = strconv.Quote(value)
 	}
-	return json.RawMessage(strconv.Quote(value))
+	return json.RawMessage(quotedValue.ReplaceAllStringFunc(value, func(s string) string {
+		if s[0] == '"' {
+			return s
+		}
+		return `"` + strings.NewReplacer(`\'`, `'`, `\\`, `\\`, `"`, `\"`).Replace(s[1:len(s)-1]) + `"`
+	}))
 }
 
 // attributesOfTable returns the attributes in the columns of a table whose first row has the column names. Each such

@@ -14,21 +14,17 @@ func TestParsePromptKeepsTheAttributesInEveryFormat(t *testing.T) {
 		Attributes: Attributes{Model: "org/m", WorldSize: 2, Salt: &salt, Tags: map[string]string{"user": "u"}}}
 	const fields = `"model_name":"org/m","world_size":2,"cache_salt":"bob","tags":{"user":"u"},"token_ids":[7,8]`
 	for name, text := range map[string]string{
-		"lookup request":      `{` + fields + `}`,
-		"trailing comma":      `{` + fields + "},\r\n",
-		"list of one request": `[{` + fields + `}]`,
-		"unknown envelope":    `{"request": {` + fields + `}}`,
-		"curl command":        `curl -d '{` + fields + `}' http://localhost:9300/directory/match`,
-		"batch line":          `{"custom_id":"1","url":"/v1/completions","body":{` + fields + `}}`,
+		"lookup request": `{` + fields + `}`,
+		"trailing comma": `{` + fields + "},\r\n",
+		"batch line":     `{"custom_id":"1","url":"/v1/completions","body":{` + fields + `}}`,
 		"OpenAI SDK arguments": `{"model":"org/m","prompt":[7,8],"worldSize":"2",` +
 			`"extra_body":{"cache_salt":"bob","kv_transfer_params":{"lmcache.tag.user":"u"}}}`,
 		"Python dict": `{'model_name': 'org/m', 'world_size': 2, 'cache_salt': 'bob', 'tags': {'user': 'u'}, ` +
-			`'token_ids': [7, 8], 'lora_name': None}`,
-		"YAML": "model_name: org/m\nworld_size: 2\ncache_salt: bob\ntags: {\"user\": \"u\"}\ntoken_ids: [7, 8]\n",
-		"log line": `Request 1: prompt: 'use cache_salt="eve"', model=org/m world_size=2 cache_salt='bob', ` +
+			`'prompt_token_ids': [7, 8], 'lora_name': None}`,
+		"log line": `Request 1: prompt: 'use cache_salt="eve"', model='org/m' world_size=2 cache_salt='bob', ` +
 			`extra_args={'kv_transfer_params': {'lmcache.tag.user': 'u'}}, prompt_token_ids: [7, 8], ` +
 			`lora_request: None.`,
-		"Docker log record": `{"log":"model=\"org/m\" world_size=2 cache_salt=\"bob\" lmcache.tag.user=u ` +
+		"Docker log record": `{"log":"model=\"org/m\" world_size=2 cache_salt=\"bob\" lmcache.tag.user='u' ` +
 			`prompt_token_ids: [7, 8]\n"}`,
 		"table": "Token ID;Model Name;world_size;cache_salt;lmcache.tag.user\n7;org/m;2;bob;u\n8;org/m;2.0;;u\n",
 	} {
@@ -40,10 +36,22 @@ func TestParsePromptKeepsTheAttributesInEveryFormat(t *testing.T) {
 	}
 }
 
-func TestParsePromptReadsAWholeYAMLValue(t *testing.T) {
-	got, err := ParsePrompt("cache_salt: team a, b. # the tenant\r\ntoken_ids: [1]\r\n")
-	if want := "team a, b."; err != nil || got.Salt == nil || *got.Salt != want {
-		t.Errorf("got %+v, %v; want the salt %q", got.Attributes, err, want)
+// Reading only the token IDs of such a file would select the chunks of another tenant.
+func TestParsePromptRejectsRequestsInOtherSyntaxes(t *testing.T) {
+	const request = `{"cache_salt":"bob","token_ids":[7,8]}`
+	for text, want := range map[string]string{
+		`[` + request + `]`:                               "no token IDs found in the JSON",
+		`{"request": ` + request + `}`:                    "no token IDs found in the JSON",
+		`curl -d '` + request + `'`:                       "want plain numbers",
+		`{'cache_salt': 'bob', 'token_ids': [7, 8]}`:      "json.dump",
+		"cache_salt: bob\ntoken_ids: [7, 8]\n":            "want plain numbers",
+		"cache_salt: team a\nprompt_token_ids: [7, 8]\n":  "cannot read the value of cache_salt",
+		"lmcache.tag.a: 5b\nprompt_token_ids: [7, 8]\n":   "cannot read the value of lmcache.tag.a",
+		"lora_name: nullable\nprompt_token_ids: [7, 8]\n": "cannot read the value of lora_name",
+	} {
+		if got, err := ParsePrompt(text); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got %+v, %v; want an error with %q", text, got, err, want)
+		}
 	}
 }
 
@@ -77,7 +85,7 @@ func TestParsePromptRejectsAttributesThatItCannotUse(t *testing.T) {
 		`{"tokens":[1],"tags":{"lora":1.0}}`:                                 "a string or an integer",
 		`{"prompt_token_ids":[1],"multi_modal_data":{"image":"a.png"}}`:      "multi_modal_data",
 		`{"tokens":[1],"kv_transfer_params":"{\"lmcache.tag.user\":\"u\"}"}`: "want a JSON object",
-		"token_ids: [1]\ntags:\n  lora: 5b\n":                                "cannot read the value of tags",
+		"prompt_token_ids: [1]\ntags:\n  lora: 5b\n":                         "cannot read the value of tags",
 		"token_id,cache_salt\n1,alice\n2,bob\n":                              "two cache salts",
 	} {
 		if got, err := ParsePrompt(text); err == nil || !strings.Contains(err.Error(), want) {

@@ -1,10 +1,8 @@
-// Package tokenids parses prompt files: numbers and ranges, JSON, vLLM log lines, printed Python objects, and tables.
-// It returns the token IDs, and the attributes that select among chunks with the same tokens: model, world size,
-// cache salt, tags and adapter. Input that could describe more than one prompt is rejected. As an exception,
-// if a JSON object has several fields with token IDs, the first in this order is used: tokens, prompt_token_ids,
-// token_ids, input_ids, ids, prompt. Short rows of plain numbers are joined, as a wrapped list.
-//
-// Callers: cmd/kvctrld, for --tokens and --text.
+// Package tokenids parses prompt files: numbers and ranges, JSON, vLLM's log lines, and tables. It returns the token
+// IDs, and the attributes that select among chunks with the same tokens: model, world size, cache salt, tags and
+// adapter. Input that could describe more than one prompt is rejected. As an exception, if a JSON object has several
+// fields with token IDs, the first in this order is used: tokens, prompt_token_ids, token_ids, input_ids, ids, prompt.
+// Short rows of plain numbers are joined, as a wrapped list.
 package tokenids
 
 import (
@@ -29,14 +27,6 @@ const Most = 4 << 20
 // stop_token_ids or the token_ids of the completion, which appear in the same text.
 var promptIDsPattern = regexp.MustCompile(`\bprompt_token_ids['"]?\s*[:=]\s*(\[[-\d,\s]*\]|None)`)
 
-// ambiguousTextPattern matches text in which genericIDsPattern is unreliable. In such text, a field like token_ids
-// may hold the model's output, or may be part of the prompt's own text.
-var ambiguousTextPattern = regexp.MustCompile(`prompt_token_ids|CompletionOutput\(|"(?:choices|messages|prompt)"`)
-
-// genericIDsPattern matches a list named token_ids, tokens or input_ids in a printed Python object. It is the
-// fallback for text without prompt_token_ids.
-var genericIDsPattern = regexp.MustCompile(`\b(?:token_ids|tokens|input_ids)['"]?\s*[:=]\s*(\[[-\d,\s]*\])`)
-
 // errNoPrompt is returned for vLLM output that does not include the token IDs of the prompt.
 var errNoPrompt = errors.New(`no prompt token IDs found in the input; vLLM logs them as ` +
 	`"prompt_token_ids: [...]", in newer releases only in the "Request ... details" line ` +
@@ -58,14 +48,10 @@ func Parse(text string) ([]int64, error) {
 	return tokens, nil
 }
 
-// parseLog extracts the token IDs of a prompt from a log line or a printed Python object. It is the fallback after
-// parsing the text as JSON or as numbers failed with parseErr. If the text has no token list and no more specific
-// error applies, parseLog returns parseErr.
+// parseLog extracts the token IDs of a prompt from vLLM's log, response or printed output. It is the fallback after
+// parsing the text as JSON or as numbers failed with parseErr, which it returns if the text is not from vLLM either.
 func parseLog(text string, parseErr error) ([]int64, error) {
 	lists := promptIDsPattern.FindAllStringSubmatch(text, 2)
-	if len(lists) == 0 && !ambiguousTextPattern.MatchString(text) {
-		lists = genericIDsPattern.FindAllStringSubmatch(text, 2)
-	}
 	switch {
 	case len(lists) > 1:
 		return nil, errors.New("the input has several lists of token IDs: pass one prompt at a time")
@@ -84,21 +70,17 @@ func parseNumbersOrTable(text string) ([]int64, error) {
 		return nil, err
 	}
 	tokens, err := parseNumbers(numbers)
-	if err == nil || !strings.ContainsAny(strings.TrimSpace(text), "\r\n") {
+	if err == nil || !strings.ContainsAny(strings.TrimSpace(text), "\r\n:") {
 		return tokens, err
 	}
 	if cells, isTable := tokenColumn(text); isTable {
 		return parseCells(cells)
 	}
-	for line := range strings.Lines(newlineNormalizer.Replace(text)) {
-		if number := strings.Trim(line, "\n"+quoteChars); groupedNumberPattern.MatchString(number) {
-			return nil, groupedNumberError(number)
-		}
-	}
 	if errors.Is(err, errGroupedNumber) {
 		return nil, err
 	}
-	return nil, fmt.Errorf("%w; a table needs a header row with a token_id column", err)
+	return nil, fmt.Errorf("%w; want plain numbers without thousands separators, JSON, a line of vLLM's log, or a "+
+		"table whose first row names a token_id column", err)
 }
 
 // parseCells parses the cells of a table's token column. Only a table of one row may have a list in a cell. With
@@ -165,8 +147,8 @@ func parseNumbers(text string) ([]int64, error) {
 	return tokens, nil
 }
 
-// quoteChars are the quotation marks that may enclose a number, including typographic ones.
-const quoteChars = "\"'“”„‘’"
+// quoteChars are the quotation marks that may enclose a number.
+const quoteChars = `"'`
 
 // isSeparator reports whether r separates token IDs.
 func isSeparator(r rune) bool { return r == ',' || r == ';' || unicode.IsSpace(r) }
@@ -194,7 +176,7 @@ func OfJSON(b []byte) ([]int64, error) {
 	if b[0] == '{' {
 		var fields map[string]json.RawMessage
 		if err := json.Unmarshal(b, &fields); err != nil {
-			return nil, fmt.Errorf("invalid JSON: %w", err)
+			return nil, invalidJSONError(err)
 		}
 		return tokensOfObject(fields)
 	}
@@ -212,12 +194,16 @@ func OfJSON(b []byte) ([]int64, error) {
 		return tokens, nil
 	}
 	if json.Unmarshal(b, &nested) != nil {
-		return nil, fmt.Errorf("invalid JSON: %w", err)
+		return nil, invalidJSONError(err)
 	}
 	if len(nested) == 1 && nested[0][0] == '[' { // a batch of one prompt
 		return OfJSON(nested[0])
 	}
 	return nil, errNoTokens
+}
+
+func invalidJSONError(err error) error {
+	return fmt.Errorf("invalid JSON: %w; want one list or object, as Python's json.dump writes it", err)
 }
 
 // tokensOfObject returns the token IDs in the first of the promptFields whose value is an array.
@@ -237,45 +223,35 @@ var newlineNormalizer = strings.NewReplacer("\r\n", "\n", "\r", "\n")
 var errUnnamedColumns = errors.New("the input looks like a table without a header row: " +
 	"name the token column token_id, or remove the other columns")
 
-// stripIndexColumn removes the row-number column from a table that has no column names. Any other text is returned
-// unchanged. For example, pandas saves a list as the header ",0" followed by rows such as "0,128000" and "1,271".
-// Spreadsheets can have a similar column. A column that counts up from 0 or 1 is assumed to hold row numbers, because
-// real token IDs do not follow that pattern.
+// pandasHeader matches the header row that pandas writes above an index and unnamed columns.
+var pandasHeader = regexp.MustCompile(`^(?:"")?[,;\t]"?0\b`)
+
+// stripIndexColumn removes the row numbers from a table that has no column names. Any other text is returned unchanged.
+// For example, pandas saves a list as the header ",0" followed by rows such as "0,128000" and "1,271". Without that
+// header, a column that counts up from 0 or 1 holds row numbers, because real token IDs do not follow that pattern.
 func stripIndexColumn(text string) (string, error) {
 	lines := strings.Split(strings.Trim(newlineNormalizer.Replace(text), "\n"), "\n")
-	firstRow := strings.FieldsFunc(lines[0], isSeparator)
-	numColumns := len(firstRow)
-	isPandas := strings.IndexAny(lines[0], ",;\t") == 0 && isRowNumbers(firstRow) && firstRow[0] == "0"
+	isPandas := len(lines) > 1 && pandasHeader.MatchString(lines[0])
 	if isPandas {
-		return stripPandasIndex(text, lines[1:], numColumns+1)
+		lines = lines[1:]
 	}
-	if len(lines) < numColumns {
-		return text, nil // the common case: too few lines to be a table
+	numColumns := countValues(lines[0])
+	if isPandas && len(lines) == 1 && numColumns > 1 {
+		return strings.Join(strings.FieldsFunc(lines[0], isSeparator)[1:], "\n"), nil
+	}
+	if !isPandas && (numColumns < 2 || len(lines) < numColumns) {
+		return text, nil // the common case: a column, or too few lines to be a table
 	}
 	columns, isTable := splitColumns(lines, numColumns)
-	indexColumn := slices.IndexFunc(columns, isRowNumbers)
 	switch {
-	case !isTable || numColumns < 2 || indexColumn < 0:
+	case !isPandas && !slices.ContainsFunc(columns, isRowNumbers):
 		return text, nil
-	case numColumns > 2 || len(lines) == 2: // two rows can count up by coincidence
+	case !isTable || numColumns != 2:
 		return "", errUnnamedColumns
+	case isPandas, len(lines) > 2 && isRowNumbers(columns[0]): // Two rows can count up by coincidence.
+		return strings.Join(columns[1], "\n"), nil
 	}
-	return strings.Join(columns[1-indexColumn], "\n"), nil // the other of the two columns
-}
-
-// stripPandasIndex is stripIndexColumn for a text with the header of pandas, whose first column is always the index.
-// rows are the lines below the header. The token IDs must be in a single row or in a single column.
-func stripPandasIndex(text string, rows []string, numColumns int) (string, error) {
-	columns, isTable := splitColumns(rows, numColumns)
-	switch {
-	case !isTable || len(rows) == 0:
-		return text, nil
-	case len(rows) == 1:
-		return strings.Join(slices.Concat(columns[1:]...), "\n"), nil
-	case numColumns > 2:
-		return "", errUnnamedColumns
-	}
-	return strings.Join(columns[1], "\n"), nil
+	return "", errUnnamedColumns
 }
 
 // splitColumns returns the cells of each column. ok is false unless every line has numColumns cells.

@@ -1,7 +1,6 @@
 package tokenids
 
 import (
-	"errors"
 	"strings"
 	"testing"
 
@@ -66,7 +65,6 @@ func TestParse(t *testing.T) {
 		"the body of a completion":     `{"model": "m", "prompt": [1, -2, 3]}`,
 		"a response of vLLM":           `{"prompt": "a text", "prompt_token_ids": [1, -2, 3], "token_ids": null}`,
 		"Hugging Face's tokenizers":    `{"input_ids": [[1, -2, 3]], "attention_mask": [[1, 1, 1]]}`,
-		"a Python dict":                "{'count': 3, 'tokens': [1, -2, 3], 'token_strs': None}",
 		"a column":                     "token_id\n1\n-2\n3\n",
 		"a table":                      "position,token_id,text\n0,1,\"a,b\"\n1,-2,c\n2,3,d\n",
 		"a table with CR line endings": "token_id,\r1,\r-2\r3,\r",
@@ -98,7 +96,6 @@ func TestParse_ExtractsThePromptFromLogsResponsesAndTables(t *testing.T) {
 		"a Series with tabs":       "\t0\n0\t128000\n1\t13781\n2\t502\n3\t1296\n4\t10137\n5\t220\n6\t868\n",
 		"a DataFrame with one row": ",0,1,2,3,4,5,6\n0,128000,13781,502,1296,10137,220,868\n",
 		"a numbered spreadsheet":   "1;128000\r\n2;13781\r\n3;502\r\n4;1296\r\n5;10137\r\n6;220\r\n7;868\r\n",
-		"row numbers in column 2":  "128000 0\n13781 1\n502 2\n1296 3\n10137 4\n220 5\n868 6\n",
 		"wrapped lines":            "128000, 13781, 502,\n1296, 10137, 220,\n868",
 		"a DataFrame with tabs": "\ttoken_id\n" +
 			"0\t128000\n1\t13781\n2\t502\n3\t1296\n4\t10137\n5\t220\n6\t868\n",
@@ -150,7 +147,9 @@ func TestParse_RejectsTextPromptsAndAmbiguousTables(t *testing.T) {
 		`{"messages":[{"role":"user","content":"Add up tokens: [1, 2]"}]}`: "diagnose --text",
 		"0,128000,1\n1,13781,1\n2,502,1\n":                                 "a table without a header row",
 		",0,1\n0,128000,1\n1,13781,1\n":                                    "a table without a header row",
-		"\"x\"\n\"1\",128000\n\"2\",13781\n":                               "a header row with a token_id column",
+		"\"x\"\n\"1\",128000\n\"2\",13781\n":                               "names a token_id column",
+		"128000 0\n13781 1\n502 2\n":                                       "a table without a header row",
+		",0,1,2\n0,5,6,7\n1,8,9,\n":                                        "a table without a header row",
 	} {
 		wantError(t, text, want)
 	}
@@ -167,9 +166,9 @@ func TestParse_RejectsMalformedLists(t *testing.T) {
 		"[[1], [2]]":                       "no token IDs found in the JSON",
 		`[{"role":"user","content":"hi"}]`: "kvctrld diagnose --text",
 		`{"prompt":"hi"}`:                  "diagnose --text",
-		`{"tokens":[1]} {"tokens":[2]}`:    "several lists of token IDs",
+		`{"tokens":[1]} {"tokens":[2]}`:    "want one list or object",
 		"a,b\n1,2":                         `token "a" is not an integer`,
-		"tokens: [1], tokens: [2]":         "several lists of token IDs",
+		"“1”, “2”":                         `token "“1”" is not an integer`,
 		"[99999999999999999999]":           "is not an integer",
 	} {
 		wantError(t, text, want)
@@ -193,7 +192,7 @@ func TestParse_NeverSplitsANumberAtItsThousandsSeparator(t *testing.T) {
 		"1\t128,000\n2\t849\n",
 		"13,781 849 21,035",
 	} {
-		if got, err := Parse(text); !errors.Is(err, errGroupedNumber) {
+		if got, err := Parse(text); err == nil || !strings.Contains(err.Error(), "thousands separator") {
 			t.Errorf("%q: got %v, %v, want %v", text, got, err, errGroupedNumber)
 		}
 	}
