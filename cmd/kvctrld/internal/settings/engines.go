@@ -98,7 +98,7 @@ func (c *Config) setWorkerPorts(ports string, legacyPort int) error {
 		return nil
 	}
 	portByName := map[string]int{}
-	normalized := portSeparator.ReplaceAllString(values.StraightenQuotes(ports), ":")
+	normalized := portSeparator.ReplaceAllString(ports, ":")
 	for _, item := range values.ParseList(strings.Trim(normalized, "{}")) {
 		name, text, ok := strings.Cut(item, ":")
 		name = strings.ToLower(values.Unquote(name))

@@ -46,7 +46,7 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 		{
 			name:      "port",
 			canonical: "9100",
-			forms:     []string{" 9100 ", "“9100”", "'9100'", `"9100"`, "9_100", "9100.0"},
+			forms:     []string{" 9100 ", "'9100'", `"9100"`, "9_100"},
 			yaml:      []string{"9100", "9_100", "9.1e3"},
 		},
 		{
@@ -94,8 +94,7 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 			forms: []string{`{"pull": 1, "reply": 2, "heartbeat": 3}`,
 				`{"pull":"1","reply":"2","heartbeat":"3"}`, "{'pull': 1, 'reply': 2, 'heartbeat': 3}",
 				"{pull:1,reply:2,heartbeat:3}", `'{"pull":1,"reply":2,"heartbeat":3}'`,
-				`"{\"pull\":1,\"reply\":2,\"heartbeat\":3}"`, "pull=1,reply=2,heartbeat=3",
-				"{“pull”: 1, “reply”: 2, “heartbeat”: 3}"},
+				`"{\"pull\":1,\"reply\":2,\"heartbeat\":3}"`, "pull=1,reply=2,heartbeat=3"},
 			yaml: []string{"{pull: 1, reply: 2, heartbeat: 3}", "{pull: '1', reply: 2, heartbeat: 3}"},
 		},
 		{
@@ -229,6 +228,9 @@ func TestConfig_InvalidValueErrorShowsTheExpectedForm(t *testing.T) {
 		{flag: "join", value: "a:9000;b:9000", want: `want a URL such as`},
 		{flag: "join", value: "http://a:99999", want: `want a URL such as`},
 		{flag: "join", value: "fd00::1", want: `want a URL such as http://[fd00::1]:9000`},
+		{flag: "port", value: "9100.0", want: `"9100.0", want an integer`},
+		{flag: "data-dir", value: "“data”", want: "typographic quote"},
+		{flag: "l2-limit", value: "500.0", want: "add a unit"},
 		{flag: "monitor-ports", value: "8300", want: `want JSON such as`},
 		{flag: "monitor-ports", value: `{"pull":"a","reply":2}`, want: `pull is "a", want a port number`},
 	} {
@@ -237,7 +239,7 @@ func TestConfig_InvalidValueErrorShowsTheExpectedForm(t *testing.T) {
 			t.Errorf("--%s %q: got error %v, want %s", tt.flag, tt.value, err, tt.want)
 		}
 	}
-	for word, want := range map[string]string{"yes": "after =", "—port": "write --port", "port": "want key=value"} {
+	for word, want := range map[string]string{"yes": "after =", "port": "want key=value"} {
 		if _, err := load(t, sources{args: []string{word}}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got error %v, want %q", word, err, want)
 		}

@@ -135,13 +135,14 @@ func parseL2Limit(text string) (selector string, limit int64, err error) {
 		return selector, l2policy.Declared, nil
 	}
 	limit, ok := values.ParseByteSize(size)
-	_, lacksUnit := values.ParseInteger(size)
+	_, isInteger := values.ParseInteger(size)
+	_, isNumber := values.ParseNumber(size)
 	switch {
 	case !ok:
 		return "", 0, fmt.Errorf("%q, want [POOLS=]SIZE, such as 500GiB, s3=10TB or declared", text)
 	case limit == 0:
 		return "", 0, fmt.Errorf("%q, want a size above 0; omit the setting for no limit", text)
-	case lacksUnit && limit < minPlainL2Limit:
+	case (isInteger || isNumber) && limit < minPlainL2Limit:
 		return "", 0, fmt.Errorf("%q, which is only %d bytes: add a unit, such as %dGiB", text, limit, limit)
 	}
 	return selector, limit, nil

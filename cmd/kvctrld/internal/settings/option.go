@@ -119,6 +119,9 @@ func optionNames(options []*Option) []string {
 // pass such a comment on as part of the value.
 var trailingComment = regexp.MustCompile(`[\s\p{Zs}]#|^#\s`)
 
+// typographicQuote matches a value that was quoted in a word processor. The quotes would become part of a path or name.
+var typographicQuote = regexp.MustCompile(`^\s*[“„‘]`)
+
 // listComment matches a comment in a list. It ends at the line break.
 var listComment = regexp.MustCompile(`(?m)(?:[\s\p{Zs}]#|^#[\t ]|^#\r?$)[^\r\n]*`)
 
@@ -135,6 +138,9 @@ func parseCommentedList(texts []string) []string {
 // are concatenated. For all other kinds, the last text wins.
 func parseInto[T any](target *T, kind string, texts []string) error {
 	last := texts[len(texts)-1]
+	if i := slices.IndexFunc(texts, typographicQuote.MatchString); i >= 0 {
+		return fmt.Errorf("%q, which begins with a typographic quote: remove the quotes", texts[i])
+	}
 	switch target := any(target).(type) {
 	case *[]string:
 		*target = parseCommentedList(texts)

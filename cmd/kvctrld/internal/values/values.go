@@ -43,18 +43,10 @@ func returningAny[T any](parse func(string) (T, bool)) func(string) (any, bool) 
 // normalizeList rewrites any list that ParseList accepts as the comma-separated string that pflag expects.
 func normalizeList(text string) (any, bool) { return strings.Join(ParseList(text), ","), true }
 
-var curlyQuoteReplacer = strings.NewReplacer("“", `"`, "”", `"`, "„", `"`, "‘", "'", "’", "'")
-
-// StraightenQuotes replaces typographic quotes, which word processors insert, with ASCII quotes.
-func StraightenQuotes(text string) string { return curlyQuoteReplacer.Replace(text) }
-
 // Unquote removes surrounding whitespace and one pair of quotes from a value. Docker's --env-file, for example, passes
 // the quotes on to the process.
 func Unquote(text string) string {
 	text = strings.TrimSpace(text)
-	if strings.IndexAny(text, "“„‘") == 0 {
-		text = StraightenQuotes(text)
-	}
 	isQuoted := len(text) >= 2 && text[0] == text[len(text)-1] && (text[0] == '"' || text[0] == '\'')
 	if !isQuoted {
 		return text
@@ -70,18 +62,14 @@ func Unquote(text string) string {
 	return inner
 }
 
-// ParseInteger parses an integer such as 9000, 9_000 or 0x2328. It also accepts 9000.0, which spreadsheets and scripts
-// produce.
+// ParseInteger parses an integer such as 9000, 9_000 or 0x2328.
 func ParseInteger(text string) (int, bool) {
 	text = strings.ReplaceAll(Unquote(text), "_", "")
-	if n, err := strconv.Atoi(text); err == nil {
+	if n, err := strconv.Atoi(text); err == nil { // A leading zero does not mean octal.
 		return n, true
 	}
-	if n, err := strconv.ParseInt(text, 0, 0); err == nil {
-		return int(n), true
-	}
-	f, err := strconv.ParseFloat(text, 64)
-	return int(f), err == nil && f == math.Trunc(f) && math.Abs(f) <= 1<<53
+	n, err := strconv.ParseInt(text, 0, 0)
+	return int(n), err == nil
 }
 
 // ParseByteSize parses a non-negative number of bytes with an optional decimal or binary unit, such as 1000000, 500MB
@@ -212,9 +200,6 @@ func Each(validate func(string) (string, error)) func([]string) ([]string, error
 func ArgumentHint(arg string) string {
 	if _, ok := ParseBool(arg); ok { // The user wrote "--wait no".
 		return "; a boolean flag takes its value after =, as in --flag=false"
-	}
-	if name := strings.TrimLeft(arg, "–—"); name != arg { // Word processors turn "--" into a dash.
-		return "; write --" + strings.TrimLeft(name, "-")
 	}
 	return ""
 }
