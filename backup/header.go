@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
@@ -24,10 +22,6 @@ const (
 	checksumBytes  = 4
 	maxFieldsBytes = 64 << 10
 )
-
-// compressionMagics are the magic numbers of gzip, zstd, xz, bzip2 and zip. ReadHeader uses them to recognize a
-// compressed backup.
-var compressionMagics = []string{"\x1f\x8b", "\x28\xb5\x2f\xfd", "\xfd7zXZ", "BZh", "PK\x03\x04"}
 
 // ErrFormat is returned if a file is not a backup, or if its header is corrupted or has an unsupported version.
 var ErrFormat = errors.New("not a backup")
@@ -64,12 +58,10 @@ func ReadHeader(r io.Reader) (Header, error) {
 		return Header{}, fmt.Errorf("%w: the file is shorter than %d bytes: %w", ErrFormat, preambleBytes, err)
 	}
 	length := binary.LittleEndian.Uint32(b[lengthOffset:])
-	startsWith := func(prefix string) bool { return strings.HasPrefix(string(b), prefix) }
 	switch {
-	case slices.ContainsFunc(compressionMagics, startsWith):
-		return Header{}, fmt.Errorf("%w: the file is compressed; decompress it first", ErrFormat)
 	case string(b[:versionOffset]) != magic:
-		return Header{}, fmt.Errorf("%w: the file begins with %q, want %q", ErrFormat, b[:versionOffset], magic)
+		return Header{}, fmt.Errorf("%w: the file begins with %q, want %q; if it is compressed, decompress it first",
+			ErrFormat, b[:versionOffset], magic)
 	case b[versionOffset] != formatVersion:
 		return Header{}, fmt.Errorf("%w that this release can read: the file has version %d, want %d; "+
 			"use the release that wrote it, or a newer one", ErrFormat, b[versionOffset], formatVersion)

@@ -17,7 +17,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
-	"github.com/kvctrl/kvctrl/internal/osutil/smallfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/textfile"
 )
 
 // Role is a permission level. A higher role includes the permissions of all lower roles.
@@ -107,7 +107,7 @@ func (a *Authenticator) ReloadError() error {
 func (o Options) load() (map[tokenHash]Caller, error) {
 	callers := map[tokenHash]Caller{}
 	if o.File != "" {
-		b, err := smallfile.Read(o.File, smallfile.ConfigMiB)
+		b, err := textfile.Read(o.File, textfile.ConfigMiB)
 		if err != nil {
 			return nil, err
 		}

@@ -64,7 +64,7 @@ func parseFile(content []byte) (map[string]Pod, error) {
 			pods[address] = parsePod(entry)
 		})
 	}
-	err := yamlfile.ReadFirst(content, func(root yamlfile.Value) {
+	err := yamlfile.Read(content, func(root yamlfile.Value) {
 		root.Keys(yamlfile.Keys{"pods": parsePods})
 		switch {
 		case pods == nil:

@@ -20,7 +20,7 @@ func TestParseFile_ReportsInvalidValues(t *testing.T) {
 		"pods: []":            "pods is a list, want a mapping",
 		"pods: {a: b}":        `a is "b", want a mapping`,
 		"pods:\n a: {}":       `line 2: events of a is "", want tcp://HOST:PORT`,
-		valid + "\n---\na: 1": "", // release 0.2 ignored later documents
+		valid + "\n---\na: 1": "line 2: found a second YAML document",
 
 		`pods: {a: {events: "tcp://[::1]:1"}}`:             "",
 		`pods: {a: {events: "tcp://*:5557"}}`:              "want tcp://HOST:PORT",

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/netutil/pemfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/textfile"
 )
 
 const (
@@ -98,7 +99,7 @@ func (c apiClient) getPods(ctx context.Context, query url.Values) (io.ReadCloser
 	req.Header.Set("Accept", "application/json")
 	req.Header.Set("User-Agent", "kvctrld")
 	if c.tokenFile != "" {
-		token, err := os.ReadFile(c.tokenFile)
+		token, err := textfile.Read(c.tokenFile, textfile.ConfigMiB)
 		if err != nil {
 			return nil, err
 		}

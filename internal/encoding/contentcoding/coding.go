@@ -31,10 +31,9 @@ func Unsupported(coding string) error {
 // MagicBytes is how much of a body CheckPlain needs.
 const MagicBytes = 4
 
-// magics are the first bytes of compressed formats. No JSON text or MessagePack map begins with them.
+// magics are the first bytes of HTTP's content codings. No JSON text or MessagePack map begins with them.
 var magics = []struct{ prefix, format string }{
-	{"\x1f\x8b", "gzip"}, {"\x28\xb5\x2f\xfd", Zstd}, {"\x78\x9c", "deflate"}, {"BZh", "bzip2"}, {"\xfd7zX", "xz"},
-	{"\x04\x22\x4d\x18", "lz4"}, {"PK\x03\x04", "zip"},
+	{"\x1f\x8b", "gzip"}, {"\x28\xb5\x2f\xfd", Zstd}, {"\x78\x9c", "deflate"},
 }
 
 // CheckPlain returns an error if a body that should be uncompressed begins like a compressed file.

@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvctrl/kvctrl/internal/osutil/smallfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/textfile"
 )
 
 // Value is the result of loading some files. It is loaded again when one of them has
@@ -58,7 +58,7 @@ func New[T any](load func() (T, error), failed func(error), files ...string) (*V
 func File[T any](name string, parse func([]byte) (T, error), failed func(error)) (*Value[T], error) {
 	v := &Value[T]{failed: failed, debounce: true}
 	v.readVersion = func() version {
-		text, err := smallfile.Read(name, smallfile.ConfigMiB)
+		text, err := textfile.Read(name, textfile.ConfigMiB)
 		if err != nil {
 			return version{fault: err.Error()}
 		}

@@ -101,7 +101,7 @@ func newReader(format Format) *reader {
 }
 
 // Read reads one request trace or lookup log. The JSON objects may also be indented, or be the elements of an array.
-// The text may be UTF-8, UTF-16 or UTF-32, and may be compressed with gzip, zstd or bzip2.
+// The text may be UTF-8 or UTF-16, and may be compressed with gzip, zstd or bzip2.
 //
 // If a property of Format is neither given nor evident, the error names the flag that sets it.
 func Read(input io.Reader, format Format) (*Trace, error) {

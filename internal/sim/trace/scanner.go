@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"unicode/utf8"
 )
 
 // This file parses JSON without encoding/json, which is too slow for lookup logs: a million requests are several
@@ -201,9 +202,8 @@ func (s *scanner) next(parse func(*cursor)) (line int, err error) {
 
 // seekObject skips to the opening brace of the next object.
 func (s *scanner) seekObject() error {
-	const byteOrderMark = "\ufeff" // Concatenated files can have several.
 	for {
-		if len(s.unread) < len(byteOrderMark) && !s.atEOF {
+		if len(s.unread) == 0 && !s.atEOF {
 			if err := s.fill(); err != nil {
 				return err
 			}
@@ -215,8 +215,6 @@ func (s *scanner) seekObject() error {
 			return io.EOF
 		}
 		switch b := s.unread[0]; {
-		case bytes.HasPrefix(s.unread, []byte(byteOrderMark)):
-			s.consume(len(byteOrderMark) - 1)
 		case b == ' ' || b == '\n' || b == '\r' || b == '\t', b == ',' && s.inArray:
 		case s.closed:
 			return errors.New("invalid JSON: text after the array")
@@ -238,6 +236,9 @@ func (s *scanner) seekObject() error {
 
 func (s *scanner) notAnObject() error {
 	text := firstLine(s.unread)
+	if !utf8.Valid(text) {
+		return fmt.Errorf("%.20q is not UTF-8; want JSON, either plain or compressed with gzip, zstd or bzip2", text)
+	}
 	if !s.started && bytes.ContainsAny(text, ",;\t") && !bytes.Contains(text, []byte("hash")) {
 		return fmt.Errorf("%.60q looks like a table without hash_ids, so it does not say which prompts share a "+
 			"prefix; %s", text, wantFormat)

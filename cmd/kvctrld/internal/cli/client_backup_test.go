@@ -145,7 +145,7 @@ func TestInspectAndRestore_RejectDamagedBackupsWithTheCause(t *testing.T) {
 	}{
 		"empty":             {nil, "not a backup"},
 		"text":              {[]byte("{\"detail\": \"this needs the role admin\"}"), "not a backup"},
-		"compressed":        {compressed, "the file is compressed"},
+		"compressed":        {compressed, "decompress it first"},
 		"truncated header":  {intact[:40], "truncated"},
 		"truncated body":    {intact[:len(intact)/2], "cut off"},
 		"truncated trailer": {intact[:len(intact)-1], "cut off"},

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+	"github.com/kvctrl/kvctrl/internal/osutil/textfile"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenizer"
 )
 
@@ -101,7 +102,7 @@ func (t *textFlags) tokenizeLocally(text string, addSpecialTokens bool) ([]int64
 		return nil, usageErrorf("--tokenizer: %w", err)
 	}
 	defer f.Close()
-	model, err := tokenizer.Load(values.NewUTF8Reader(f))
+	model, err := tokenizer.Load(textfile.NewReader(f))
 	if err != nil {
 		return nil, usageErrorf("--tokenizer %s: %w; use --tokenize-url http://HOST:8000 to let a vLLM server "+
 			"tokenize the text", t.tokenizer, err)

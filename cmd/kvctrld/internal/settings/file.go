@@ -1,11 +1,10 @@
 package settings
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"fmt"
-	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/pflag"
@@ -13,7 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
-	"github.com/kvctrl/kvctrl/internal/osutil/smallfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/textfile"
 )
 
 // This file reads the config file of a server command.
@@ -66,51 +65,17 @@ func (sc Command) configFile(s *loadState, flags *pflag.FlagSet) (path, source s
 
 // loadFile loads the settings in a YAML file. source is the flag or variable that names the file.
 func (sc Command) loadFile(s *loadState, path, source string) {
-	content, err := smallfile.Read(path, smallfile.ConfigMiB)
+	root, byKey, err := readYAML(path)
 	if err != nil {
 		s.errorf("%s %q: %w", source, path, err)
 		return
 	}
-	errorsBefore := len(s.errs)
-	sc.loadYAML(s, content, path, source)
-
-	report := s.warnf
-	if len(s.errs) > errorsBefore {
-		report = s.errorf
-	}
-	if line, message := yamlfile.FindLookalikeSpace(content); line > 0 {
-		report("%s:%d: %s", path, line, message)
-	}
-}
-
-// loadYAML loads the settings in content, which must be one YAML document.
-func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
-	var byKey map[string]any
-	var document yaml.Node
-	decoder := yaml.NewDecoder(bytes.NewReader(content))
-	switch err := decoder.Decode(&document); {
-	case err == io.EOF: // The file has no document.
-	case err != nil: // yamlfile recognizes the usual causes, such as a tab or another encoding.
-		s.errorf("%s %q: %w", source, path, cmp.Or(yamlfile.CheckSyntax(content), err))
-		return
-	default:
-		if err := document.Decode(&byKey); err != nil {
-			s.errorf("%s %q: %w", source, path, err)
-			return
-		}
-	}
 	if byKey == nil { // A failed template or copy leaves such a file, and the defaults have no authentication.
 		s.errorf("the config file %s has no settings: add them, or remove %s to run with the defaults", path, source)
-	}
-	for next := new(yaml.Node); decoder.Decode(next) == nil; {
-		if next.Content[0].Tag != "!!null" {
-			s.errorf("%s:%d: the file has a second YAML document, which would be ignored; remove the ---",
-				path, next.Line)
-			break
-		}
+		return
 	}
 
-	lineOfKey, isFolded := describeKeys(&document)
+	lineOfKey, isFolded := describeKeys(root)
 	for _, key := range sortedKeys(byKey) {
 		line := cmp.Or(lineOfKey[key], lineOfKey["<<"]) // A merged key is reported at the merge.
 		source := fmt.Sprintf("%s:%d: ", path, line)
@@ -132,20 +97,27 @@ func (sc Command) loadYAML(s *loadState, content []byte, path, source string) {
 	}
 }
 
-// describeKeys returns the line of each top-level key in a YAML document, and whether its value is a folded block,
-// which starts with >.
-func describeKeys(document *yaml.Node) (lineOfKey map[string]int, isFolded map[string]bool) {
+// readYAML returns the root of a YAML file, and its values by key. Both are nil if the file has no document.
+func readYAML(path string) (root *yaml.Node, byKey map[string]any, err error) {
+	content, err := textfile.Read(path, textfile.ConfigMiB)
+	if err != nil {
+		return nil, nil, err
+	}
+	if root, err = yamlfile.Parse(content); root != nil {
+		err = root.Decode(&byKey)
+	}
+	return root, byKey, err
+}
+
+// describeKeys returns the line of each key in a YAML mapping, and whether its value is a folded block, which starts
+// with >.
+func describeKeys(mapping *yaml.Node) (lineOfKey map[string]int, isFolded map[string]bool) {
 	lineOfKey = map[string]int{}
 	isFolded = map[string]bool{}
-	for _, mapping := range document.Content {
-		nodes := mapping.Content // Keys and values alternate.
-		for i := 0; i < len(nodes); i += 2 {
-			key := nodes[i]
-			lineOfKey[key.Value] = key.Line
-			if i+1 < len(nodes) {
-				isFolded[key.Value] = nodes[i+1].Style&yaml.FoldedStyle != 0
-			}
-		}
+	for pair := range slices.Chunk(mapping.Content, 2) {
+		key, value := pair[0], pair[1]
+		lineOfKey[key.Value] = key.Line
+		isFolded[key.Value] = value.Style&yaml.FoldedStyle != 0
 	}
 	return lineOfKey, isFolded
 }

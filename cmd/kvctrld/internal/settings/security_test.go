@@ -110,7 +110,7 @@ func TestAuthentication_NeverFailsOpen(t *testing.T) {
 		{Serve, startup{args: routable, environ: "KVCTRL_CONFIG=", yaml: "port: 1"}, ""},
 		{Serve, startup{yaml: "\n"}, "has no settings"},
 		{Serve, startup{yaml: "---\n# nothing was rendered\n"}, "has no settings"},
-		{Serve, startup{yaml: "port: 1\n---\nauth-file: a"}, ":2: the file has a second YAML document"},
+		{Serve, startup{yaml: "port: 1\n---\nauth-file: a"}, "line 2: found a second YAML document"},
 	} {
 		_, err := tt.parse(t, tt.sc)
 		if (err == nil) != (tt.wantError == "") || err != nil && !strings.Contains(err.Error(), tt.wantError) {

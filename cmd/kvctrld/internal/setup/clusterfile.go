@@ -15,8 +15,8 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/textfile"
 )
 
 // This file reads and updates cluster.yaml, which users also edit by hand.
@@ -28,7 +28,7 @@ const (
 
 // readCluster reads cluster.yaml. In an empty directory, it returns a new cluster, whose only client is the operator.
 func readCluster(t *tree) (c *cluster, isNew bool, err error) {
-	text, err := t.read(clusterFile)
+	text, err := textfile.Read(t.path(clusterFile), textfile.ConfigMiB)
 	if errors.Is(err, fs.ErrNotExist) {
 		entries, err := os.ReadDir(t.dir)
 		if err == nil && len(entries) > 0 {
@@ -36,30 +36,20 @@ func readCluster(t *tree) (c *cluster, isNew bool, err error) {
 		}
 		return &cluster{Clients: map[string]string{"operator": "admin"}}, true, err
 	}
-	if err == nil {
-		text, err = io.ReadAll(values.NewUTF8Reader(bytes.NewReader(text)))
-	}
 	if err != nil {
 		return nil, false, err
 	}
 	if c, err = decodeCluster(bytes.ReplaceAll(text, []byte("\r\n"), []byte("\n"))); err != nil {
 		oneLine := strings.Join(strings.Fields(err.Error()), " ")
-		err = yamlfile.WithLookalikeSpace(text, errors.New(oneLine))
-		return nil, false, inputErrorf("%s: %w", t.path(clusterFile), cmp.Or(yamlfile.CheckSyntax(text), err))
+		return nil, false, inputErrorf("%s: %s", t.path(clusterFile), oneLine)
 	}
 	return c, false, nil
 }
 
-// lookalikeSpace returns a message about the file's first no-break space or similar character, or "" if it has none.
-func (c *cluster) lookalikeSpace(t *tree) string {
-	line, message := yamlfile.FindLookalikeSpace(c.source)
-	if line == 0 {
-		return ""
-	}
-	return fmt.Sprintf("%s:%d: %s", t.path(clusterFile), line, message)
-}
-
 func decodeCluster(text []byte) (c *cluster, err error) {
+	if _, err := yamlfile.Parse(text); err != nil {
+		return nil, err
+	}
 	c = &cluster{source: text}
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	decoder.KnownFields(true)

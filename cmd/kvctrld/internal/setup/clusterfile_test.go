@@ -105,19 +105,19 @@ func TestRun_NamesCharactersThatLookLikeSpaces(t *testing.T) {
 	const valid = "replicas:\n  n1: 10.0.0.1\n"
 	dir := newCluster(t)
 	for text, want := range map[string]string{
-		"replicas:\n\tn1: 10.0.0.1\n":                    "line 2: indented with a tab",
-		"replicas:\n\u00a0\u00a0n1: 10.0.0.1\n":          "line 2: the line has a no-break space",
-		"replicas:\n  n1:\u00a010.0.0.1\n":               "line 2: the line has a no-break space",
-		"replicas:\n  n1: 10.0.0.1\u00a0# rack 1\n":      ":2: the line has a no-break space",
-		valid + "settings:\n  backup\u200b-keep: 7\n":    ":4: the line has a zero-width space",
-		valid + "settings:\n  backup-dir: /a\u00a0# b\n": ":4: the line has a no-break space",
-		valid + "settings:\n  backup-keep:\xa07\n":       "line 4: not UTF-8",
+		"replicas:\n\tn1: 10.0.0.1\n":                    "without tabs",
+		"replicas:\n\u00a0\u00a0n1: 10.0.0.1\n":          "line 2",
+		"replicas:\n  n1:\u00a010.0.0.1\n":               "line 2",
+		"replicas:\n  n1: 10.0.0.1\u00a0# rack 1\n":      `\u00a0# rack 1`,
+		valid + "settings:\n  backup\u200b-keep: 7\n":    `backup\u200b-keep`,
+		valid + "settings:\n  backup-dir: /a\u00a0# b\n": `/a\u00a0# b`,
+		valid + "settings:\n  backup-keep:\xa07\n":       "want YAML in UTF-8",
 	} {
 		if err := os.WriteFile(filepath.Join(dir, clusterFile), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		result, err := Run(dir, Request{}, now)
-		if got := fmt.Sprint(err, result.Warnings); !strings.Contains(got, want) {
+		_, err := Run(dir, Request{}, now)
+		if got := fmt.Sprint(err); !strings.Contains(got, want) {
 			t.Errorf("%q: got %s, want %q", text, got, want)
 		}
 	}

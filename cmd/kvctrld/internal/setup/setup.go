@@ -109,11 +109,6 @@ func (c *cluster) update(t *tree, r Request, isNew bool) (warnings []string, err
 	if err = c.apply(t, r); err == nil {
 		warnings, err = c.validate()
 	}
-	if message := c.lookalikeSpace(t); message != "" && err != nil {
-		err = fmt.Errorf("%w\n%s", err, message) // The character may be the cause of the error.
-	} else if message != "" {
-		warnings = append(warnings, message)
-	}
 	if err != nil {
 		return warnings, err
 	}

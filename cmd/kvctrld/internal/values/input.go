@@ -8,8 +8,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	utf "golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
+	"github.com/kvctrl/kvctrl/internal/osutil/textfile"
 )
 
 // This file reads the arguments that can name a file or standard input.
@@ -29,22 +28,16 @@ func ReadInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
 	case arg != "-":
 		input = strings.NewReader(arg)
 	}
-	content, err := io.ReadAll(io.LimitReader(NewUTF8Reader(input), maxBytes+1))
+	content, err := io.ReadAll(io.LimitReader(textfile.NewReader(input), maxBytes+1))
 	switch {
 	case err != nil:
 		return "", err
 	case int64(len(content)) > maxBytes:
 		return "", fmt.Errorf("the input has more than %d bytes", maxBytes)
-	case !utf8.Valid(content) || strings.IndexByte(string(content), 0) >= 0: // NUL bytes indicate UTF-16.
+	case !utf8.Valid(content):
 		return "", errors.New("not UTF-8: save it with that encoding")
 	}
 	return string(content), nil
-}
-
-// NewUTF8Reader returns a reader that removes a byte-order mark from r, and converts UTF-16 to UTF-8 if the mark
-// indicates UTF-16. Input without a mark is unchanged.
-func NewUTF8Reader(r io.Reader) io.Reader {
-	return transform.NewReader(r, utf.BOMOverride(transform.Nop))
 }
 
 // ReadSecret reads a token or key from a file that has a single line.

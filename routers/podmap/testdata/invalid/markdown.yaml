@@ -1,4 +1,4 @@
-#! line 2: found character that cannot start any token
+#! line 2: found character that cannot start any token; want YAML in UTF-8, without tabs or no-break spaces
 ```yaml
 servers: {}
 ```

@@ -1,4 +1,4 @@
-#! line 3: a no-break space, want an ordinary space
+#! line 2: did not find expected key; want YAML in UTF-8, without tabs or no-break spaces
 servers:
   mp-1: {pods: []}
   mp-2: {pods: []}

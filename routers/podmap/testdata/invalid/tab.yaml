@@ -1,4 +1,4 @@
-#! line 4: indented with a tab, want spaces
+#! line 4: found character that cannot start any token; want YAML in UTF-8, without tabs or no-break spaces
 servers:
   mp-1:
 	pods: []
