@@ -2,6 +2,7 @@ package tokenids
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -21,13 +22,11 @@ func checkRows(text string) (joined int, err error) {
 	if err != nil {
 		return 0, nil
 	}
-	var rows []string
+	rows := nonEmptyRows(numbers)
 	widest := 0
-	for line := range strings.Lines(newlineNormalizer.Replace(numbers)) {
-		if values := countValues(line); values > 0 {
-			rows = append(rows, strings.TrimSpace(line))
-			widest = max(widest, values)
-		}
+	for i, row := range rows {
+		rows[i] = strings.TrimSpace(row)
+		widest = max(widest, countValues(row))
 	}
 	isColumn := widest < 2 && !strings.Contains(numbers, "..") // A range can be a whole prompt.
 	if len(rows) < 2 || isColumn {
@@ -70,6 +69,12 @@ func allFull(rows []string, widest int) bool {
 		isFilled = isFilled && len(row) >= longest*3/4
 	}
 	return total >= minWrappedValues && widest > 1 && (isGrid || isFilled)
+}
+
+// nonEmptyRows returns the lines that have a value.
+func nonEmptyRows(text string) []string {
+	lines := strings.Split(newlineNormalizer.Replace(text), "\n")
+	return slices.DeleteFunc(lines, func(line string) bool { return strings.TrimFunc(line, isSeparator) == "" })
 }
 
 func countValues(row string) int { return len(strings.FieldsFunc(row, isSeparator)) }

@@ -224,14 +224,17 @@ var errUnnamedColumns = errors.New("the input looks like a table without a heade
 	"name the token column token_id, or remove the other columns")
 
 // pandasHeader matches the header row that pandas writes above an index and unnamed columns.
-var pandasHeader = regexp.MustCompile(`^(?:"")?[,;\t]"?0\b`)
+var pandasHeader = regexp.MustCompile(`^(?:"")?[,;\t] *"?0(?:\D|$)`)
 
 // stripIndexColumn removes the row numbers from a table that has no column names. Any other text is returned unchanged.
 // For example, pandas saves a list as the header ",0" followed by rows such as "0,128000" and "1,271". Without that
 // header, a column that counts up from 0 or 1 holds row numbers, because real token IDs do not follow that pattern.
 func stripIndexColumn(text string) (string, error) {
-	lines := strings.Split(strings.Trim(newlineNormalizer.Replace(text), "\n"), "\n")
-	isPandas := len(lines) > 1 && pandasHeader.MatchString(lines[0])
+	lines := nonEmptyRows(text)
+	if len(lines) < 2 {
+		return text, nil
+	}
+	isPandas := pandasHeader.MatchString(lines[0])
 	if isPandas {
 		lines = lines[1:]
 	}

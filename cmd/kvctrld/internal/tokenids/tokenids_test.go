@@ -93,6 +93,7 @@ func TestParse_ExtractsThePromptFromLogsResponsesAndTables(t *testing.T) {
 			`"completion_tokens":1}}`,
 		"a pandas Series":          ",0\n0,128000\n1,13781\n2,502\n3,1296\n4,10137\n5,220\n6,868\n",
 		"a part of a Series":       ",0\n10,128000\n11,13781\n12,502\n13,1296\n14,10137\n15,220\n16,868\n",
+		"a Series with empty rows": ", 0\n0, 128000\n,\n1, 13781\n2, 502\n3, 1296\n \n4, 10137\n5, 220\n6, 868\n,\n",
 		"a Series with tabs":       "\t0\n0\t128000\n1\t13781\n2\t502\n3\t1296\n4\t10137\n5\t220\n6\t868\n",
 		"a DataFrame with one row": ",0,1,2,3,4,5,6\n0,128000,13781,502,1296,10137,220,868\n",
 		"a numbered spreadsheet":   "1;128000\r\n2;13781\r\n3;502\r\n4;1296\r\n5;10137\r\n6;220\r\n7;868\r\n",
