@@ -154,7 +154,7 @@ class AgentTest(unittest.TestCase):
               mock.patch.dict(os.environ, own, clear=True)):
             _nixl.create_backend(create)
             create()
-        self.assertEqual(agents, [(_nixl.PROGRESS_DELAY_MICROSECONDS, own | {"UCX_TCP_CONN_NB": "y"}), (0, own)])
+        self.assertEqual(agents, [(_nixl.PROGRESS_DELAY_MICROSECONDS, _nixl.UCX_DEFAULTS | own), (0, own)])
 
     def test_agent_whose_name_is_rejected_gets_another(self) -> None:
         head, name, tail = _nixl.NAME_PREFIX + (36).to_bytes(8, "little"), 36 * b"n", b"|Conns"
@@ -175,6 +175,16 @@ class AgentTest(unittest.TestCase):
             _nixl.abort_sockets(peer.getsockname()[1].to_bytes(2, "big"))
             self.assertRaises(BrokenPipeError, stuck.send, b"x")
             self.assertEqual([(client.send(b"x"), os.get_blocking(client.fileno())) for client in spared], 2 * [(1, True)])
+
+    @unittest.skipUnless(sys.platform == "linux", "engines run on Linux")
+    def test_only_the_connections_that_the_agent_accepts_get_a_keepalive(self) -> None:
+        def has_keepalive(server: socket.socket) -> bool:
+            with socket.create_connection(server.getsockname()), server.accept()[0] as accepted:
+                return bool(accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+
+        with socket.create_server(("127.0.0.1", 0)) as own, socket.create_server(("127.0.0.1", 0)) as other:
+            _nixl.enable_keepalive(own.getsockname()[1].to_bytes(2, "big"))
+            self.assertEqual((has_keepalive(own), has_keepalive(other)), (True, False))
 
 
 if __name__ == "__main__":

@@ -13,12 +13,16 @@ from typing import Any
 from .._lmcache import Agent
 
 # Events wake NIXL's progress thread at once. It also wakes after this delay, in case UCX has missed one.
-PROGRESS_DELAY_MICROSECONDS = 10_000
+PROGRESS_DELAY_MICROSECONDS = 100_000
 
 UCX_DEFAULTS = {
     "UCX_TCP_CONN_NB": "y",  # A blocking connect stops the storage's event loop for two minutes if a firewall drops it.
     "UCX_TCP_USER_TIMEOUT": "30s",  # A transfer cannot be canceled, and TCP would retransmit for 15 minutes.
+    # Despite its name, this counts the first attempt. A peer that is still connecting leaks a socket for each further one.
+    "UCX_TCP_MAX_CONN_RETRIES": "1",
+    "UCX_KEEPALIVE_INTERVAL": "5s",  # Only this check finds out that the peer has lost the connection for its responses.
 }
+KEEPALIVE_SECONDS = 10  # between TCP's probes of an idle connection
 
 NAME_PREFIX = b"nixlSerDes|Agent"  # An agent's metadata begins with this, the length of its name in eight bytes, and the name.
 
@@ -74,24 +78,44 @@ def add_agent(agent: Agent, metadata: bytes) -> bytes:
     return agent.add_remote_agent(metadata[:start] + secrets.token_hex(len(metadata))[:end - start].encode() + metadata[end:])
 
 
+def enable_keepalive(metadata: bytes) -> None:
+    """Turns on TCP's keepalive for the connections that the local agent with this metadata accepts. They inherit it from its listeners.
+
+    UCX does so only for those that it opens, and would keep the others forever after the peer's machine has vanished.
+    """
+    def enable(candidate: socket.socket) -> None:
+        if candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN) and _is_listed(candidate.getsockname(), metadata):
+            candidate.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+            candidate.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
+            candidate.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+    _for_each_tcp_socket(enable)
+
+
 def abort_sockets(metadata: bytes) -> None:
     """Shuts down UCX's TCP connections to the agent with this metadata, which fails the operations that wait for them.
 
     If a peer accepts a connection but cannot connect back, UCX waits for its answer forever, and NIXL cannot close such an endpoint.
     """
+    def abort(candidate: socket.socket) -> None:
+        is_of_ucx = candidate.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)  # See UCX_DEFAULTS.
+        if is_of_ucx and _is_listed(candidate.getpeername(), metadata):
+            candidate.shutdown(socket.SHUT_RDWR)
+
+    _for_each_tcp_socket(abort)
+
+
+def _for_each_tcp_socket(visit: Callable[[socket.socket], None]) -> None:
     for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # It has been closed, or is not a connected TCP socket.
+        with suppress(OSError):  # It has been closed, or is not connected.
             if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 # These arguments leave the socket's mode as it is, and make room for either kind of address.
                 with socket.socket(socket.AF_INET6, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, os.dup(int(name))) as candidate:
-                    if _leads_to(candidate, metadata):
-                        candidate.shutdown(socket.SHUT_RDWR)
+                    if candidate.getsockopt(socket.SOL_SOCKET, socket.SO_PROTOCOL) == socket.IPPROTO_TCP:
+                        visit(candidate)
 
 
-def _leads_to(candidate: socket.socket, metadata: bytes) -> bool:
-    """UCX's sockets have the timeout of UCX_DEFAULTS. The metadata has the ports on which the agent listens, and its public addresses."""
-    if not candidate.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
-        return False
-    host, port, *_ = candidate.getpeername()
-    address = ipaddress.ip_address(host)
+def _is_listed(endpoint: tuple[str, int], metadata: bytes) -> bool:
+    """An agent's metadata has the ports on which it listens, and its public addresses."""
+    address, port = ipaddress.ip_address(endpoint[0]), endpoint[1]
     return port.to_bytes(2, "big") in metadata and (address.is_loopback or address.packed in metadata)

@@ -14,7 +14,7 @@ import zmq
 import zmq.asyncio
 
 from .._lmcache import P2PBackend, TransferChannel
-from . import _handshake, _links
+from . import _handshake, _links, _nixl
 
 Handler = Callable[[bytes, str], Awaitable[object]]  # It gets a request and its sender's IP address.
 
@@ -28,6 +28,7 @@ async def serve_handshakes(original: Callable[..., Awaitable[None]], channel: Tr
     async def handle(request: bytes, peer: str) -> object:
         return _handshake.respond(channel, msgspec.msgpack.decode(request), peer)
 
+    _nixl.enable_keepalive(channel.nixl_agent.get_agent_metadata())
     sweeper = asyncio.create_task(_sweep(channel))
     try:
         with channel.zmq_context.socket(zmq.ROUTER) as socket:
