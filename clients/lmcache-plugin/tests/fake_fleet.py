@@ -97,6 +97,7 @@ class Rank:
 
         # Tests set these to inject faults.
         self.has_plugin = True
+        self.compares_all_settings = True  # The plugin of 0.15 does not.
         self.lost_requests = 0  # This many of the next requests get no response.
         self.late_responses = 0  # This many of the next requests are served after the reader has given up.
         self.before_transfer: Callable[[], Any] = mock.AsyncMock()
@@ -139,6 +140,7 @@ class Rank:
         engine.token_database.process_tokens = process_tokens
         engine.storage_manager = SimpleNamespace(
             local_cpu_backend=self.local_cpu_backend,
+            storage_backends=self.stores,
             get_active_storage_backends=lambda location: [(name, self) for name in ([location] if location else [CPU, *self.stores])],
             batched_put=batched_put,
             batched_contains=batched_contains,
@@ -183,7 +185,9 @@ class Rank:
         if not self.has_plugin:
             return {"type": "P2PErrorMsg"}
         message: Any = SimpleNamespace(**{"kvctrl_loan": "", "kvctrl_keys": [], **request})
-        response = await _lender.serve_loan(cast(Any, Key), mock.AsyncMock(), cast(P2PBackend, self), message)
+        response: Any = await _lender.serve_loan(cast(Any, Key), mock.AsyncMock(), cast(P2PBackend, self), message)
+        if not self.compares_all_settings:
+            response.pop(_lender.COMPARES_ALL_SETTINGS, None)
         if self.late_responses:
             self.late_responses -= 1
             raise asyncio.TimeoutError

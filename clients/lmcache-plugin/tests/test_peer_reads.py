@@ -8,6 +8,7 @@ import asyncio
 import logging
 import threading
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 from unittest import mock
 
@@ -16,7 +17,7 @@ from fakes import PAGE_BYTES
 from kvctrl_lmcache._cache._eviction_holds import hold_page
 from kvctrl_lmcache._lmcache import CPU, DISK
 from kvctrl_lmcache._moves import _transfer
-from kvctrl_lmcache._peers import _deferral, _lender, _locator, _metrics, _peer, _reader
+from kvctrl_lmcache._peers import _deferral, _lender, _locator, _metrics, _peer, _reader, _stores
 from kvctrl_lmcache._sharing import _weights
 
 
@@ -24,6 +25,10 @@ def results() -> list[str]:
     """Returns the outcome of each read that the metrics have recorded since the last call."""
     stats = _metrics.take()
     return [kind for kind, _, _ in stats.events if kind != _metrics.STARTED] if stats else []
+
+
+async def end_of_stores() -> None:
+    await until(lambda: all(thread.name != "kvctrl-store" for thread in threading.enumerate()))
 
 
 class ReadTest(unittest.IsolatedAsyncioTestCase):
@@ -87,18 +92,50 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
                 reader.stores["remote"] = "ab"
                 reader.engine.store_location = location
                 self.assertEqual(await reader.read("abc", may_store=may_store), "abc")
-                await until(lambda: not self.fleet.ranks["reader"].held_pages())
+                await end_of_stores()
                 self.assertEqual(reader.stores, want)
 
-    async def test_slow_store_delays_no_read_and_gets_no_chunks_of_old_weights(self) -> None:
+    def stall_remote_store(self) -> threading.Event:
+        """Gives the reader a remote store that answers only after the returned gate is set."""
         storage, gate = self.reader.engine.storage_manager, threading.Event()
+        self.addCleanup(gate.set)
         contains = storage.batched_contains
-        storage.batched_contains = lambda keys, names: (CPU in names or gate.wait()) and contains(keys, names)
+        storage.batched_contains = lambda keys, names: ("remote" not in names or gate.wait()) and contains(keys, names)
+        self.reader.stores["remote"] = ""
+        return gate
+
+    async def test_stalled_store_holds_no_pages_and_delays_nothing(self) -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        gate = self.stall_remote_store()
+        chunks = [chr(ord("A") + number) for number in range(_stores.MAX_PENDING + 1)]
+        for chunk in chunks:
+            self.holder.store(chunk)
+            self.assertIn(chunk, await self.reader.read(chunk, may_store=True))
+            await until(lambda: self.reader.stores[DISK].endswith(self.reader.chunks()[-1]) and not self.reader.held_pages())
+        await asyncio.wait_for(asyncio.to_thread(int), 60)
+        cached = self.reader.chunks()
+        gate.set()
+        await end_of_stores()
+        self.assertEqual(sorted(self.reader.stores["remote"]), list(cached[:-1]), "the last read exceeded the limit")
+
+    async def test_stalled_store_gets_no_chunks_of_old_weights(self) -> None:
+        gate = self.stall_remote_store()
         self.assertEqual(await self.reader.read("abc", may_store=True), "abc")
         self.reader.weights.identity = _weights.Identity("settings", "tuned")
         gate.set()
-        await until(lambda: not self.reader.held_pages())
-        self.assertEqual(self.reader.stores, {DISK: ""})
+        await end_of_stores()
+        self.assertEqual(self.reader.stores["remote"], "")
+
+    async def test_engine_with_a_remote_store_reads_only_from_peers_that_compare_all_settings(self) -> None:
+        self.holder.compares_all_settings = False
+        self.assertEqual(await self.reader.read("abc"), "abc")
+        self.reader.store("12345678")
+        self.fleet.add("current", "ab")
+        reader = self.fleet.add("sharing")
+        reader.stores["remote"] = ""
+        with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
+            self.assertEqual(await reader.read("abc"), "ab")
+        self.assertRegex(logs.output[0], "the peer holder .* plugin 0.15")
 
     async def test_unreachable_peer_costs_no_pages_and_delays_one_request_after_each_pause(self) -> None:
         self.reader.store("12345678")

@@ -16,6 +16,7 @@ from .._sharing import _weights
 LOAN_SECONDS = 30.0
 UNKNOWN_READER = "it has restarted"  # Readers match this text, and repeat their handshake.
 READER = "the reader"
+COMPARES_ALL_SETTINGS = "compares_all_settings"  # a field of an offer, since 0.16
 
 
 @dataclass(frozen=True)
@@ -63,7 +64,7 @@ def _lend(p2p: P2PBackend, link: str, reader: Mapping[str, str], keys: list[Key]
     loan = _Loan(uuid.uuid4().hex, hold_for_transfer(cpu, pages))
     _loans[link] = loan
     p2p.loop.call_later(LOAN_SECONDS, _end, link, loan.id)
-    return {"loan": loan.id, "addresses": p2p.transfer_channel.get_local_mem_indices(pages)}
+    return {"loan": loan.id, "addresses": p2p.transfer_channel.get_local_mem_indices(pages), COMPARES_ALL_SETTINGS: True}
 
 
 def _end(link: str, loan_id: str) -> bool:
