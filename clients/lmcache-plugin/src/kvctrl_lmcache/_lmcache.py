@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping, Sequence, Sized
 from enum import Enum
+from queue import Queue
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
@@ -72,6 +73,10 @@ class Policy(Protocol):
 
 
 class EventSender(Protocol):
+    running: bool
+    message_queue: Queue[object]
+    cv: threading.Condition
+
     def add_kv_op(self, op_type: object, key: int) -> None: ...
 
 

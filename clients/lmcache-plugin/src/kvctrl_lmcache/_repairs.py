@@ -21,7 +21,7 @@ from ._moves import _destination, _source
 from ._mp import _hybrid_probe, _mp_connector, _names, _pending_transfers, _recovery
 from ._peers import _lender, _nixl, _reader, _server, _zmq
 from ._sharing import _keys, _reset, _rules
-from ._worker import _address, _command_socket, _data_parallel, _departure, _grace, _nodes, _registration, _start
+from ._worker import _address, _command_socket, _data_parallel, _departure, _events, _grace, _nodes, _registration, _start
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
 # 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, 6 the reads from peers, and 7 the fence.
@@ -44,6 +44,7 @@ def of_engine(package: str) -> list[Repair]:
     channel = load("transfer_channel.nixl_channel").NixlChannel
     create_serde = load("storage_backend.naive_serde").CreateSerde
     worker = load("cache_controller.worker")
+    event_sender = load("storage_backend.batched_message_sender").BatchedMessageSender
     eviction = load("cache_controller.message").OpType.EVICT
     registration = _extend(_extend(worker.RegisterMsg, "kvctrl_plugin", PROTOCOL), "kvctrl_registration", 0)
     pin_response = _extend(_extend(worker.PinWorkerRetMsg, "kvctrl_limited", False), "kvctrl_pins", "")
@@ -70,6 +71,9 @@ def of_engine(package: str) -> list[Repair]:
         _wrapped(worker.LMCacheWorker, "put_msg", partial(_departure.put_msg, worker.DeRegisterMsg)),
         _wrapped(worker.LMCacheWorker, "batched_get_msg", _departure.batched_get_msg),
         _wrapped(worker.LMCacheWorker, "_send_heartbeat_msg", partial(_departure.send_heartbeat_msg, worker.HeartbeatRetMsg)),
+        # An idle worker polls for events.
+        _wrapped(event_sender, "_start_background_thread", _events.start_sender),
+        _wrapped(event_sender, "add_kv_op", _events.add_event),
         # Pins never end, and can fill a cache.
         (worker, "PinWorkerRetMsg", partial(_pins.respond, pin_response)),
         # A move or a compression ends the pins of other prompts, without a word (also move and compress).
