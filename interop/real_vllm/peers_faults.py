@@ -17,7 +17,8 @@ from real_vllm.in_process_fixture import CPU, DISK
 from real_vllm.launcher import Launcher
 from real_vllm.outputs import DO_NOT_STORE, HIT, SUFFIX, CheckFailed, OutputChecker, Prompt, expect, request, reset_prefix_cache
 from real_vllm.peers_fixture import counted_reads, released_plugin_variables
-from real_vllm.peers_network import HANDSHAKE_PORT, REQUEST_PORT, TIMEOUT_SECONDS, Network, Node
+from real_vllm.peers_network import HANDSHAKE_PORT, REQUEST_PORT, Network, Node
+from real_vllm.round_robin import median_with_interval
 
 STEPS = ("idle", "disk", "short_read", "previous_plugin", "bad_handshakes", "rejecting_firewall", "dropping_firewall",
          "reset_connections", "dropped_connections", "frozen_source")
@@ -27,7 +28,9 @@ RESUME_SECONDS = 60
 CLEANUP_SECONDS = 240  # The plugin looks for departed peers once a minute.
 IDLE_SECONDS = 20
 MAX_IDLE_SHARE = 0.02  # of a core
-TIMED_REQUESTS = 21
+GLOO_THREAD = "gloo_tcp_loop"
+TIMED_PAIRS = 40
+MAX_SLOWDOWN = 0.1
 ADVICE = "engines must be able to reach each other on all ports"
 REJECT, DROP = "-j REJECT --reject-with tcp-reset", "-j DROP"
 
@@ -56,12 +59,15 @@ class FaultsTest:
         self._network.close()
 
     def idle(self) -> None:
-        """No thread of an engine that is connected to a peer spins. With or without P2P, vLLM and LMCache have many that poll."""
+        """Measures a whole engine that is connected to a peer. PyTorch's gloo threads poll in every vLLM, so they are counted apart."""
         start, before = time.monotonic(), self._healthy.cpu_seconds()
         time.sleep(IDLE_SECONDS)
-        shares = [(seconds - before.get(thread, 0)) / (time.monotonic() - start) for thread, seconds in self._healthy.cpu_seconds().items()]
-        print(f"    an idle engine takes {sum(shares):.1%} of a core, and its busiest thread {max(shares):.1%}", flush=True)
-        expect(f"whether each thread takes less than {MAX_IDLE_SHARE:.0%}", max(shares) < MAX_IDLE_SHARE, True)
+        after, duration = self._healthy.cpu_seconds(), time.monotonic() - start
+        shares = {thread: (seconds - before.get(thread, 0)) / duration for thread, seconds in after.items()}
+        gloo = sum(share for (_, name), share in shares.items() if name == GLOO_THREAD)
+        rest = sum(shares.values()) - gloo
+        print(f"    an idle engine takes {rest:.1%} of a core, and its gloo threads another {gloo:.1%}", flush=True)
+        expect(f"whether it takes less than {MAX_IDLE_SHARE:.0%} without them", rest < MAX_IDLE_SHARE, True)
 
     def disk(self) -> None:
         """A prompt that was read is on the reader's disk after it has left all CPU caches."""
@@ -135,7 +141,6 @@ class FaultsTest:
 
     def _check_fault(self, fault: AbstractContextManager[None], begins_in_transfer: bool = False) -> None:
         healthy, faulty = self._healthy, self._third()
-        usual = self._time_misses()
         prompts = [self._network.held_by(faulty) for _ in range(4)]
         log_offset, start, failures = len(healthy.process.log()), time.monotonic(), self._failed_reads()
         with ThreadPoolExecutor(1) as pool, healthy.probes.enabled("hold"):
@@ -146,12 +151,9 @@ class FaultsTest:
                 pool.shutdown()
                 reads = [self._reads(faulty, self._network.held_by(healthy)), *(self._reads(healthy, prompt) for prompt in prompts[1:])]
                 expect("whether all reads have succeeded in spite of the fault", all(reads), False)
-                during = self._time_misses()
+                self._check_time_to_first_token()
                 failures, seconds = self._failed_reads() - failures, time.monotonic() - start
-                print(f"    median time to first token: {during * 1000:.0f} ms, against {usual * 1000:.0f} ms before ({during / usual - 1:+.0%})")
                 print(f"    requests that have waited for the peer in {seconds:.0f} s: {failures}", flush=True)
-                # A busy machine changes the median by more than a fault may, so only a wait for the timeout fails the test.
-                expect("whether requests that miss are delayed", during > usual + TIMEOUT_SECONDS / 2, False)
                 expect(f"whether at most one request in {PAUSE_SECONDS} s has waited", failures <= 1 + seconds // PAUSE_SECONDS, True)
                 errors = [self._network.copy(self._network.held_by(source), source, destination)
                           for source, destination in ((faulty, healthy), (healthy, faulty))]
@@ -187,15 +189,27 @@ class FaultsTest:
         reset_prefix_cache(reader.engine)
         return self._outputs.check_with_fields(reader.engine, prompt, DO_NOT_STORE) == prompt.hit
 
-    def _time_misses(self) -> float:
-        """Returns the healthy engine's median time to first token, for prompts that no peer holds."""
-        times = []
-        for _ in range(TIMED_REQUESTS):
-            tokens = self._outputs.random_tokens(HIT) + SUFFIX
-            start = time.monotonic()
-            request(self._healthy.engine, tokens, max_tokens=1, **DO_NOT_STORE)
-            times.append(time.monotonic() - start)
-        return statistics.median(times)
+    def _check_time_to_first_token(self) -> None:
+        """Compares the healthy engine with its twin, which has no contact with the faulty one.
+
+        The machine's load changes either time by far more than a fault may, so requests alternate, and only their ratios count.
+        """
+        nodes, usual, slowdowns = [self._healthy, self._bystander], [], []
+        for _ in range(TIMED_PAIRS):
+            nodes.reverse()
+            seconds = {node.name: self._time_miss(node) for node in nodes}
+            usual.append(seconds[self._bystander.name])
+            slowdowns.append(seconds[self._healthy.name] / usual[-1] - 1)
+        median, low, high = median_with_interval(slowdowns)
+        print(f"    the time to first token changes by {median:+.1%} (95% confidence interval {low:+.1%} to {high:+.1%}) "
+              f"from {statistics.median(usual) * 1000:.0f} ms", flush=True)
+        expect(f"whether it has grown by more than {MAX_SLOWDOWN:.0%}, beyond noise", low > MAX_SLOWDOWN, False)
+
+    def _time_miss(self, node: Node) -> float:
+        tokens = self._outputs.random_tokens(HIT) + SUFFIX
+        start = time.monotonic()
+        request(node.engine, tokens, max_tokens=1, **DO_NOT_STORE)
+        return time.monotonic() - start
 
     def _failed_reads(self) -> int:
         return sum(counted_reads(self._healthy.engine, result) for result in ("timeout", "failed"))

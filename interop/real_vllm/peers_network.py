@@ -60,10 +60,11 @@ class Node:
                     pids.append(int(pid))
         return pids
 
-    def cpu_seconds(self) -> dict[str, float]:
-        """Returns the time for which each thread has run, by its ID."""
+    def cpu_seconds(self) -> dict[tuple[str, str], float]:
+        """Returns the time for which each thread has run, by its ID and its name."""
         threads = [path for pid in self.pids() for path in Path(f"/proc/{pid}/task").iterdir()]
-        return {thread.name: int((thread / "schedstat").read_text().split()[0]) / 1e9 for thread in threads}
+        return {(thread.name, (thread / "comm").read_text().strip()): int((thread / "schedstat").read_text().split()[0]) / 1e9
+                for thread in threads}
 
     def sockets(self) -> int:
         count = 0
