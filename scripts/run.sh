@@ -3,7 +3,7 @@
 #
 # Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated engines
 # and conversations, and runs until Ctrl-C. If the ports are in use, it picks other addresses. On exit,
-# it stops every process that it started, and the replica n4 that the README adds, and removes their data.
+# it stops every process that it started, and removes their data.
 #
 # With MP=1, it also starts the coordinator and simulated MP servers.
 # With SCRIPTED=1, as in `make demo`, it runs a short failover demo, and then exits.
@@ -13,8 +13,6 @@ kvctrld=${KVCTRLD:-bin/kvctrld}
 dir=$(mktemp -d)
 started=
 follows_readme=
-# The README's commands use these files.
-readme_files="bin/demo.yaml bin/n1.pid bin/n2.pid bin/n3.pid bin/n4.pid bin/n4.log bin/n4"
 
 has_mp() { [ "${MP:-}" = 1 ]; }
 
@@ -31,20 +29,11 @@ stop_all() {
 	started=
 	rm -rf "$dir"/*
 }
-# clean_up_readme stops the replica that the user may have added in another terminal.
-clean_up_readme() {
-	[ ! -f bin/n4.pid ] || kill -9 "$(cat bin/n4.pid)" 2>/dev/null || true
-	if "$kvctrld" alive "http://$net.4:$rest/healthz" 2>/dev/null; then
-		echo "warning: a replica is still running at $net.4:$rest. Stop it in the terminal that started it." >&2
-	fi
-	# shellcheck disable=SC2086
-	rm -rf $readme_files || true
-}
 cleanup() {
 	status=$?
 	trap '' EXIT HUP INT TERM
 	stop_all
-	[ -z "$follows_readme" ] || clean_up_readme
+	[ -z "$follows_readme" ] || rm -f bin/n1.pid bin/n2.pid bin/n3.pid
 	rm -rf "$dir"
 	exit "$status"
 }
@@ -68,8 +57,8 @@ fail() {
 }
 missing_addresses() {
 	cat >&2 <<-END
-		error: the demo needs the loopback addresses $1.1 to $1.4, and this machine lacks some. On macOS, add them:
-		  for n in 1 2 3 4; do sudo ifconfig lo0 alias $1.\$n; done
+		error: the demo needs the loopback addresses $1.1 to $1.3, and this machine lacks some. On macOS, add them:
+		  for n in 1 2 3; do sudo ifconfig lo0 alias $1.\$n; done
 		Or use Docker Compose, as the README describes.
 	END
 	exit 1
@@ -91,7 +80,7 @@ start_replicas() {
 	rest=$((9000 + $2)) mp=$((9300 + $2)) pull=$((8300 + $2)) reply=$((8400 + $2)) beat=$((8082 + $2)) peer=$((9400 + $2))
 	urls=http://$1.1:$rest,http://$1.2:$rest,http://$1.3:$rest
 	mp_urls=http://$1.1:$mp,http://$1.2:$mp,http://$1.3:$mp
-	for n in 1 2 3 4; do
+	for n in 1 2 3; do
 		if "$kvctrld" alive "http://$1.$n:$rest/healthz" 2>/dev/null; then return 1; fi
 	done
 	echo "port: $rest" >"$dir/demo.yaml"
@@ -121,7 +110,7 @@ net=${1:-127.0.0}
 # Other ports come first, because other addresses exist only on Linux.
 if ! start_replicas "$net" 0; then
 	stop_all
-	echo "The usual ports on $net.1 to $net.4 are in use; trying others"
+	echo "The usual ports on $net.1 to $net.3 are in use; trying others"
 	if ! start_replicas "$net" 10000; then
 		stop_all
 		net=127.$(($$ % 250 + 1)).$(($$ / 250 % 250 + 1))
@@ -169,9 +158,7 @@ fi
 if [ "$rest" = 9000 ]; then
 	follows_readme=1
 	mkdir -p bin
-	# shellcheck disable=SC2086 # An earlier demo leaves them behind if it is killed.
-	rm -rf $readme_files
-	cp "$dir"/n?.pid "$dir/demo.yaml" bin/
+	cp "$dir"/n?.pid bin/
 	advice="Follow the README's quick start in another terminal."
 else
 	advice="WARNING: do not run the README's commands. Another program uses their ports, and could receive them,

@@ -90,17 +90,16 @@ func TestQuickStart(t *testing.T) {
 			t.Errorf("this block uses the demo, so it must be a console block, which the test runs:\n%s", block)
 		}
 	}
-	for _, want := range []string{"/lookup", "/clear", "kill -9", " move ", "/admin/leave", "/admin/join"} {
+	for _, want := range []string{"/lookup", "/clear", "kill -9", " move "} {
 		if !hasStep(parseReadmeSteps(readme), want) {
 			t.Fatalf("the README has no step with %q", want)
 		}
 	}
-	quickStart, _, _ := strings.Cut(readme, "\n## With real engines")
 	healthy := readmeStep{"bin/kvctrld status --strict", []string{"All is well"}}
 	// Others may be using 127.0.0.1.
 	network := func(i int) string { return fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+i+os.Getpid()/250%250) }
 
-	t.Run("replace n3", func(t *testing.T) {
+	t.Run("kill n3", func(t *testing.T) {
 		d := startReadmeDemo(t, network(0))
 		d.await(healthy)
 		output, err := d.bash("exec 2>&1; bin/kvctrld status && bin/kvctrld lookup --tokens 0..1023").Output()
@@ -108,19 +107,18 @@ func TestQuickStart(t *testing.T) {
 			t.Errorf("got %v and\n%s\nwant the controller alone", err, output)
 		}
 		d.follow(readme)
-		d.await(readmeStep{healthy.command, []string{"All is well", "n4 follower …"}})
 		d.stop()
 	})
 	t.Run("kill n1", func(t *testing.T) {
 		d := startReadmeDemo(t, network(1))
 		d.await(healthy)
-		d.follow(strings.ReplaceAll(quickStart, "n3", "n1"))
+		d.follow(strings.ReplaceAll(readme, "n3", "n1"))
 		d.stop()
 	})
 	t.Run("kill n2 and drain an MP server", func(t *testing.T) {
 		d := startReadmeDemo(t, network(2), "MP=1")
 		d.await(readmeStep{healthy.command, []string{"All is well", "Served hit rate …%…recomputed …%"}})
-		d.follow(strings.ReplaceAll(quickStart, "n3", "n2") + readManualPage(t, "docs/mp/README.md"))
+		d.follow(strings.ReplaceAll(readme, "n3", "n2") + readManualPage(t, "docs/mp/README.md"))
 		d.await(readmeStep{"bin/kvctrld lookup --model sim --tokens 0..1023 | grep -v ^mp-0",
 			[]string{"mp-… 1024 1024 …"}})
 		d.stop()
@@ -240,7 +238,6 @@ func (d *readmeDemo) stop() {
 	if err := syscall.Kill(-d.run.Process.Pid, 0); err != syscall.ESRCH {
 		t.Errorf("processes are left: %v", err)
 	}
-	d.await(readmeStep{command: "! bin/kvctrld alive http://" + d.network + ".4:9000/healthz 2>/dev/null"})
 	for dir, want := range map[string]int{d.temporary: 0, d.dir: 1, filepath.Join(d.dir, "bin"): 1} {
 		if left, err := os.ReadDir(dir); err != nil || len(left) != want {
 			t.Errorf("files are left in %s: %v %v", dir, left, err)
