@@ -104,8 +104,8 @@ func commandsPage() string {
 	writeFlagTable(&p, common)
 
 	own := func(cmd *cobra.Command) []flagRow {
-		// The load generators have many flags, none of which is needed to operate a cluster.
-		if cmd.Name() == "simulate" || cmd.Parent().Name() == "bench" {
+		// The simulator has many flags, none of which is needed to operate a cluster.
+		if cmd.Name() == "simulate" {
 			return nil
 		}
 		return slices.DeleteFunc(flagRows(cmd.Flags()), func(f flagRow) bool { return slices.Contains(common, f) })
@@ -135,7 +135,7 @@ const unmodifiedPrecautions = "and the [precautions](without-plugin.md#commands)
 // commandPages has links to the pages that explain a command at least as fully as its help does.
 var commandPages = map[string]string{
 	"agent":      "[its reference](../mp/reference/agent.md)",
-	"bench":      "each subcommand's `--help` for its flags",
+	"bench":      "`kvctrld bench --help` for the subcommands",
 	"chunk-size": "[Chunk size](../mp/servers.md#chunk-size), because a change clears the index and releases all pins",
 	"clear":      "[Clearing](../engines.md#clearing), " + unmodifiedPrecautions,
 	"compress":   "[Compression](engine-plugin.md#compression), " + unmodifiedPrecautions,
@@ -234,7 +234,10 @@ func documentedCommands(root *cobra.Command, names string) (all []*cobra.Command
 		if err != nil || cmd == root || oneOf(name, "serve", "coordinator") {
 			continue
 		}
-		all = append(append(all, cmd), allSubcommands(cmd)...)
+		all = append(all, cmd)
+		if name != "bench" { // Its subcommands are not needed to operate a cluster, and their help describes them.
+			all = append(all, allSubcommands(cmd)...)
+		}
 	}
 	return all
 }

@@ -88,25 +88,29 @@ func (p *restWriter) writeIntroduction(document, demo string) {
 		"the responses, and the endpoints that have no example here. The responses below were recorded from a real "+
 		"replica, with long lists shortened, and use the names of the demo that `%s` starts. If "+
 		"[authentication](../security.md#authentication) is enabled, add "+
-		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role.\n\n", document, demo)
+		"`-H \"Authorization: Bearer $KVCTRL_TOKEN\"` with a token that has the endpoint's role, if it names one.\n\n",
+		document, demo)
 }
 
-// writeIndex writes the table of routes, with the first clause of each summary, because their sections have all of it.
-// Those that users do not call by hand are only named.
+// writeIndex writes the table of contents. The routes that users do not call by hand have no section, and are only
+// named.
 func (p *restWriter) writeIndex(routes []restRoute) {
-	p.header("Endpoint", "Description", "Role")
-	var others []string
+	var sections, others []string
+	links := map[string][]string{} // by section
 	for _, route := range routes {
 		if needsNoExample(route) {
 			others = append(others, inlineCode(route.name))
 			continue
 		}
-		role := "none"
-		if m := rolePattern.FindStringSubmatch(route.Description); m != nil {
-			role = m[1]
+		section := route.Tags[0]
+		if links[section] == nil {
+			sections = append(sections, section)
 		}
-		summary, _, _ := strings.Cut(route.Summary, "; ")
-		p.row(fmt.Sprintf("[%s](#%s)", route.name, anchorOf(route.name)), summary, role)
+		links[section] = append(links[section], fmt.Sprintf("[%s](#%s)", route.name, anchorOf(route.name)))
+	}
+	p.header("Group", "Endpoints")
+	for _, section := range sections {
+		p.row(section, strings.Join(links[section], ", "))
 	}
 	fmt.Fprintf(p, "\nThe remaining endpoints are rarely called by hand: %s.\n", strings.Join(others, ", "))
 }
@@ -179,6 +183,9 @@ func (p *restWriter) writeRoute(route restRoute) {
 	fmt.Fprintf(p, "\n### %s\n\n%s.", route.name, strings.TrimSuffix(route.Summary, "."))
 	if route.hasParameter("consistency") {
 		p.WriteString(" *Read.*")
+	}
+	if m := rolePattern.FindStringSubmatch(route.Description); m != nil {
+		fmt.Fprintf(p, " Role: `%s`.", m[1])
 	}
 	if e.see != "" {
 		fmt.Fprintf(p, " See %s.", e.see)
