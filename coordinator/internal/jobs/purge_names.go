@@ -25,7 +25,7 @@ func (p *purger) resolverFor(i *inspection) *spelling.Resolver {
 // failure, the purge only lacks that evidence.
 func (p *purger) observeNames(t *plan.Task) {
 	matters := spelling.Normalize(p.spec.Model) != p.spec.Model || p.modelOutsideBucket() != ""
-	if !matters || !p.canVerify() {
+	if !matters {
 		return
 	}
 	inspections := slices.DeleteFunc(p.newInspections(), (*inspection).isDisk)

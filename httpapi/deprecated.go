@@ -1,4 +1,0 @@
-package httpapi
-
-// Deprecated: Use ShutdownGracePeriod.
-const LastWords = ShutdownGracePeriod
