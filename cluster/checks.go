@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

@@ -24,9 +24,9 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/fsm/companion"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
-	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 	"github.com/kvctrl/kvctrl/registry"
 )

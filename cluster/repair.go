@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 )
 
 // This file repairs a replica that has diverged. It saves its state, fetches the leader's snapshot, stops Raft, loads

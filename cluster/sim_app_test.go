@@ -43,7 +43,7 @@ type SimParts struct {
 	Services     []func(context.Context) error // each runs until the process ends
 }
 
-// SimApp builds the components of a process, as coordinator/plane does.
+// SimApp builds the components of a process, as coordinator does.
 type SimApp func(SimProcess) SimParts
 
 // startApp builds and starts the components of a new process, and adds them to the options of its node.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -129,7 +129,7 @@ func (s *simLeases) take(ctx context.Context, i int) {
 	lease := directory.Lease{Until: from.Add(ttl).Unix() + 1} // rounded up to a whole second
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	entry := coordinator.EncodeLease(s.rand.Uint64(), []chunks.Key{leasedKey(i)}, lease, directory.NoQuota)
+	entry := mpfsm.EncodeLease(s.rand.Uint64(), []chunks.Key{leasedKey(i)}, lease, directory.NoQuota)
 	applied, err := node.Submit(ctx, entry)
 	if err != nil || node.hasExited() {
 		return

@@ -15,10 +15,10 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -307,7 +307,7 @@ type corruption struct{ entry, replacement []byte }
 // newSimState returns a state machine with the planes that a replica has.
 func newSimState(d *directory.Directory) *fsm.FSM {
 	f := fsm.New(fsm.Options{Registry: registry.Options{Shards: 4},
-		Planes: []fsm.Plane{coordinator.Plane{Directory: d}}})
+		Planes: []fsm.Plane{mpfsm.Plane{Directory: d}}})
 	d.Level = func() int { return f.Registry().Level() }
 	return f
 }

@@ -16,9 +16,9 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
@@ -76,13 +76,13 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 		// A new process does not know of earlier erasures, and repeats the last one.
 		dataDir = testutil.MemoryDir(r.s.t)
 	}
-	coordinator, err := plane.New(plane.Options{
-		Coordinator: plane.Coordinator{
+	coordinator, err := coordinator.New(coordinator.Options{
+		Coordinator: coordinator.Coordinator{
 			CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
 			Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 		},
 		Node: p.Node, State: p.State, Directory: p.Directory, DataDir: dataDir, Logger: p.Logger,
-		Simulation: &plane.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},
+		Simulation: &coordinator.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},
 	})
 	if err != nil {
 		panic(err)

@@ -30,7 +30,7 @@ import (
 //   - A backup that is restored on a spare machine sends nothing to the servers (sim_jobs_pins_test.go).
 //
 // This is the integration test of the production wiring on real Raft. The decisions of the planners are tested far more
-// densely, and reproducibly, in coordinator/internal/simulation.
+// densely, and reproducibly, in coordinator/simulation.
 //
 // A seed fixes the fleet and the random choices, but not the scheduling of goroutines. A failure therefore prints the
 // trace of its run.

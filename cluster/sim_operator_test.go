@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"math/rand/v2"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -49,7 +49,7 @@ func (o *mpOperator) setQuota(i int) {
 		size = directory.NoQuota
 	}
 	retries := o.fleet.retries.Load()
-	if _, err := coordinator.DecodeQuota(o.fleet.submit(o.rand, coordinator.EncodeQuota(salt, size))); err != nil {
+	if _, err := mpfsm.DecodeQuota(o.fleet.submit(o.rand, mpfsm.EncodeQuota(salt, size))); err != nil {
 		o.fleet.c.history.failf("set quota: got %v, want success", err)
 	}
 	if o.fleet.retries.Load() > retries { // The counter is shared, so this may include another entry's retries.
@@ -64,8 +64,8 @@ func (o *mpOperator) setQuota(i int) {
 // changePin pins a key (+1), unpins it (-1), or removes all its pins (0).
 func (o *mpOperator) changePin(i int) {
 	change := o.rand.IntN(3) - 1
-	entry := coordinator.EncodePins(o.rand.Uint64(), []chunks.Key{o.key(i)}, change)
-	if err := coordinator.DecodePins(o.fleet.submit(o.rand, entry)); err != nil {
+	entry := mpfsm.EncodePins(o.rand.Uint64(), []chunks.Key{o.key(i)}, change)
+	if err := mpfsm.DecodePins(o.fleet.submit(o.rand, entry)); err != nil {
 		o.fleet.c.history.failf("change pin: got %v, want success", err)
 	}
 	o.pins[i] = max(0, o.pins[i]+int64(change))
@@ -77,8 +77,8 @@ func (o *mpOperator) changePin(i int) {
 // lease leases a key for 1 to 20 seconds.
 func (o *mpOperator) lease(i int) {
 	lease := directory.Lease{Until: int64(now()/secondInMicros) + 1 + o.rand.Int64N(20)}
-	entry := coordinator.EncodeLease(o.rand.Uint64(), []chunks.Key{o.key(mpPins + i)}, lease, directory.NoQuota)
-	result, err := coordinator.DecodeLeased(o.fleet.submit(o.rand, entry))
+	entry := mpfsm.EncodeLease(o.rand.Uint64(), []chunks.Key{o.key(mpPins + i)}, lease, directory.NoQuota)
+	result, err := mpfsm.DecodeLeased(o.fleet.submit(o.rand, entry))
 	if err != nil || result.Full {
 		o.fleet.c.history.failf("lease: got %+v, %v, want success", result, err)
 	}
@@ -95,8 +95,8 @@ func (o *mpOperator) toggleDrain(s *mpServer) {
 	if previous.Event != "" {
 		mark = directory.CopyMark{}
 	}
-	entry := coordinator.EncodeCopyMark(s.id, server.Lease, previous.Event, mark)
-	marked, err := coordinator.DecodeCopyMark(o.fleet.submit(o.rand, entry))
+	entry := mpfsm.EncodeCopyMark(s.id, server.Lease, previous.Event, mark)
+	marked, err := mpfsm.DecodeCopyMark(o.fleet.submit(o.rand, entry))
 	isWronglyMarked := marked && !registered
 	if err != nil || isWronglyMarked {
 		o.fleet.c.history.failf("drain %s: got marked %t, registered %t, %v, want a mark only on a registered server",

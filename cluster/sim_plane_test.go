@@ -10,8 +10,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/heal"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
+	"github.com/kvctrl/kvctrl/coordinator/repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
@@ -29,7 +29,7 @@ func init() {
 	cluster.NewSimTasks = func(log *cluster.Node, d *directory.Directory, f cluster.SimFleet) []cluster.LeaderTask {
 		tasks := servers.NewCommander(servers.Options{Log: log, Directory: d}).LeaderTasks()
 		tasks = slices.DeleteFunc(tasks, func(t cluster.LeaderTask) bool { return t.Name != "leases" })
-		return append(tasks, heal.New(heal.Options{Log: log, Directory: d, Servers: simServers{f}}).LeaderTask())
+		return append(tasks, repair.New(repair.Options{Log: log, Directory: d, Servers: simServers{f}}).LeaderTask())
 	}
 }
 

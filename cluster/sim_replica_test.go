@@ -11,10 +11,10 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 	"github.com/kvctrl/kvctrl/registry"
 )

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -1,214 +1,230 @@
+// Package coordinator creates and connects the components of the coordinator plane, so that the program need not know them.
+// A new component is added here.
+//
+// Callers: cmd/kvctrld/internal/app, and the Raft simulation in package cluster, which thus tests the real wiring.
 package coordinator
 
 import (
-	"errors"
-	"fmt"
+	"cmp"
+	"context"
+	"net/http"
+	"strings"
+	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/registry"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/api"
+	"github.com/kvctrl/kvctrl/coordinator/client"
+	"github.com/kvctrl/kvctrl/coordinator/departure"
+	"github.com/kvctrl/kvctrl/coordinator/erasure"
+	"github.com/kvctrl/kvctrl/coordinator/hitrate"
+	"github.com/kvctrl/kvctrl/coordinator/kafka"
+	"github.com/kvctrl/kvctrl/coordinator/liveness"
+	"github.com/kvctrl/kvctrl/coordinator/loopstats"
+	"github.com/kvctrl/kvctrl/coordinator/outbox"
+	"github.com/kvctrl/kvctrl/coordinator/repair"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 )
 
-// Number identifies this plane in log entries and snapshots.
-const Number = 1
+// Plane is the coordinator plane of one replica. It is built in two steps, New and Assemble, because the components
+// that serve routers read from the plane, and its REST server reads from them.
+type Plane struct {
+	opts Options
 
-// The plane's entry types. fsm/FORMATS.md specifies the body of each.
-const (
-	TypeRegister      = fsm.TypePlane + 0
-	TypeDeregister    = fsm.TypePlane + 1
-	TypeExpire        = fsm.TypePlane + 2
-	TypeBindChunkSize = fsm.TypePlane + 3
-	TypeEvents        = fsm.TypePlane + 4
-	TypeQuota         = fsm.TypePlane + 5
-	TypeDefaultQuota  = fsm.TypePlane + 6
-	TypePins          = fsm.TypePlane + 7
-	TypeWarm          = fsm.TypePlane + 8
-	TypeLost          = fsm.TypePlane + 9
-	TypeRepair        = fsm.TypePlane + 10
-	TypeForget        = fsm.TypePlane + 11
-	TypeLease         = fsm.TypePlane + 12
-	TypeCopying       = fsm.TypePlane + 13
-	TypeGuarded       = fsm.TypePlane + 14
-	TypeCreateJob     = fsm.TypePlane + 15
-	TypePin           = fsm.TypePlane + 16
-	TypePinRelease    = fsm.TypePlane + 17
-	TypePinUpload     = fsm.TypePlane + 18
-	TypeIssueTicket   = fsm.TypePlane + 19
-	TypeTicketed      = fsm.TypePlane + 20
-	TypeJobPrompt     = fsm.TypePlane + 22
-	TypeUpdateJob     = fsm.TypePlane + 23
-	TypeControlJob    = fsm.TypePlane + 24
-	TypeL1Repair      = fsm.TypePlane + 25
-	TypeAdoption      = fsm.TypePlane + 26
-	typePurgeStep     = fsm.TypePlane + 30
-)
+	client     *client.Client
+	departures *departure.Board
+	tracker    *liveness.Tracker
+	outbox     *outbox.Outbox
+	commander  *servers.Commander
+	healer     *repair.Healer
+	rest       *api.Server     // set by Assemble
+	eraser     *erasure.Eraser // nil in a simulation without a data directory
+	kafka      *kafka.Consumer // nil if events arrive over HTTP
+	imported   chan struct{}   // closed after the import of LMCache's checkpoint
 
-const (
-	// version1 is the version of entries and snapshot blocks that format level 2 can read.
-	version1 = 1
-	// version2 is the version of entries and snapshot blocks that use a feature of format level 3, such as tags, a
-	// store without a size, a chunk size change, a lease or a drain. All others are still written as version1.
-	version2 = 2
-	// version3 is the version of entries and snapshot blocks that need format level 4.
-	version3 = 3
-	// version4 is the version of the events entries that are written at format level 4. They choose between the
-	// processes of a server without comparing clocks.
-	version4 = 4
-	// version5 is the version of entries and snapshot blocks that need format level 5.
-	version5 = 5
-	// version6 is the version of entries and snapshot blocks that need format level 6.
-	version6 = 6
-	// version7 is the version of entries and snapshot blocks that need format level 7.
-	version7 = 7
-)
+	// These are nil in a simulation.
+	prober   *client.Prober
+	hitMeter *hitrate.Meter
 
-// entry is the decoded body of a log entry.
-type entry interface {
-	// fields encodes or decodes the entry's body.
-	fields(f *codec.Fields)
-	// apply changes the state and returns the encoded result. It must be deterministic and idempotent.
-	apply(d *directory.Directory) fsm.PlaneResult
+	parts Parts
 }
 
-// entryTypes lists every entry type of the plane.
-var entryTypes = map[fsm.Type]struct {
-	newest uint8        // the newest version that this build can decode
-	empty  func() entry // returns a value to decode into
-}{
-	TypeRegister:      {version1, func() entry { return new(register) }},
-	TypeDeregister:    {version1, func() entry { return new(deregister) }},
-	TypeExpire:        {version1, func() entry { return new(expire) }},
-	TypeBindChunkSize: {version2, func() entry { return new(setChunkSize) }},
-	TypeEvents:        {version7, func() entry { return new(events) }},
-	TypeQuota:         {version1, func() entry { return new(quota) }},
-	TypeDefaultQuota:  {version1, func() entry { return new(defaultQuota) }},
-	TypePins:          {version2, func() entry { return new(changeKeyPins) }},
-	TypeWarm:          {version2, func() entry { return new(checkpointImport) }},
-	TypeLost:          {version2, func() entry { return new(removeLostKeys) }},
-	TypeRepair:        {version5, func() entry { return new(repair) }},
-	TypeForget:        {version1, func() entry { return new(forget) }},
-	TypeLease:         {version2, func() entry { return new(leaseKeys) }},
-	TypeCopying:       {version2, func() entry { return new(setCopyMark) }},
-	TypeGuarded:       {version2, func() entry { return new(guarded) }},
-	TypeCreateJob:     {version7, func() entry { return new(createJob) }},
-	TypeJobPrompt:     {version3, func() entry { return new(jobPrompt) }},
-	TypeUpdateJob:     {version7, func() entry { return new(updateJob) }},
-	TypeControlJob:    {version3, func() entry { return new(controlJob) }},
-	TypePin:           {version6, func() entry { return new(pinRequest) }},
-	TypePinRelease:    {version6, func() entry { return new(releaseRequest) }},
-	TypePinUpload:     {version3, func() entry { return new(pinUpload) }},
-	TypeIssueTicket:   {version3, func() entry { return new(issueTicket) }},
-	TypeTicketed:      {version3, func() entry { return new(ticketed) }},
-	TypeL1Repair:      {version3, func() entry { return new(l1Repair) }},
-	typeDisks:         {version5, func() entry { return new(changeDisks) }},
-	typeLayout:        {version7, func() entry { return new(updateLayout) }},
-	TypeAdoption:      {version3, func() entry { return new(adoption) }},
-	typePurgeStep:     {version5, func() entry { return new(purgeStep) }},
-	typeVanished:      {version6, func() entry { return new(changeVanished) }},
-}
-
-// encode returns the complete log entry for a body, in the given version of its type.
-func encode(t fsm.Type, version int, e entry) []byte {
-	return fsm.EncodePlane(Number, t, uint8(version), func(b []byte) []byte {
-		f := codec.Fields{Out: b, Version: version}
-		e.fields(&f)
-		return f.Out
+// New returns the coordinator plane of a replica. It starts nothing, and fails only if the options are invalid.
+func New(o Options) (*Plane, error) {
+	p := &Plane{opts: o, imported: make(chan struct{}), parts: Parts{PeerHandlers: map[string]http.Handler{}}}
+	if o.Eviction.Policy != nil {
+		o.Logger.Info("L2 storage policy", "rules", strings.Join(l2policy.Describe(*o.Eviction.Policy), "; "))
+	}
+	simulation := cmp.Or(o.Simulation, &Simulation{})
+	p.client = client.New(p.apiKey(), simulation.Transport)
+	p.departures = departure.NewBoard(o.Node)
+	p.tracker = liveness.New(liveness.Options{
+		Log: o.Node, Leader: o.Node, Directory: o.Directory, Timeout: o.Timeout, CheckInterval: o.CheckInterval,
+		Departures: p.departures, Logger: o.Logger.Named("liveness"),
 	})
-}
-
-// Plane implements fsm.Plane for MP servers. It applies log entries to a directory, and saves and loads its
-// snapshots.
-type Plane struct{ Directory *directory.Directory }
-
-var (
-	_ fsm.Plane          = Plane{}
-	_ fsm.Leveled        = Plane{}
-	_ fsm.LeveledDoubter = Plane{}
-)
-
-// Number implements fsm.Plane.
-func (Plane) Number() uint8 { return Number }
-
-// Newest implements fsm.Plane. It returns the newest version of an entry type, or 0 for an unknown type.
-func (Plane) Newest(t fsm.Type) uint8 { return entryTypes[t].newest }
-
-// Since implements fsm.Leveled. It returns the lowest format level at which an entry version may be written.
-func (Plane) Since(_ fsm.Type, v uint8) int {
-	switch v {
-	case version2:
-		return registry.Level3
-	case version3, version4:
-		return registry.Level4
-	case version5:
-		return registry.Level5
-	case version6:
-		return registry.Level6
-	case version7:
-		return registry.Level7
+	commands := servers.Options{
+		Log: o.Node, Registry: o.State.Registry, Directory: o.Directory, Client: p.client, Eviction: o.Eviction,
+		Leader: o.Node, Panics: o.Panics, Logger: o.Logger.Named("servers"),
 	}
-	return fsm.PlaneLevel
-}
-
-// Decode implements fsm.Plane. It decodes the body of an entry, and reports errors through the reader.
-func (Plane) Decode(t fsm.Type, version uint8, c *codec.Reader) any {
-	e := entryTypes[t].empty()
-	e.fields(&codec.Fields{In: c, Version: int(version)})
-	return e
-}
-
-// Doubt implements fsm.Plane. It marks the state as restored from a backup: events may be missing, and all write
-// tickets are invalid.
-func (p Plane) Doubt() {
-	p.Directory.MarkRestored()
-	p.Directory.RevokeTickets()
-}
-
-// DoubtAtLevel is called by the state machine instead of Doubt. The effect depends on the format level,
-// and a directory that replays a log offline has no other way to learn it.
-func (p Plane) DoubtAtLevel(level int) {
-	p.Directory.MarkRestoredAtLevel(level)
-	p.Directory.RevokeTickets()
-}
-
-// sweepRows is the number of table rows that Apply scans for dropped placements after each entry. A scan takes
-// about 10 µs, and nothing if no placements were dropped. Builds may use different values, because a sweep changes
-// no response and no digest.
-const sweepRows = 4096
-
-// Apply implements fsm.Plane. It applies an entry from Decode.
-func (p Plane) Apply(value any) fsm.PlaneResult {
-	result := value.(entry).apply(p.Directory)
-	p.Directory.Chunks().Sweep(sweepRows)
-	p.Directory.NotifyWatcher()
-	return result
-}
-
-// encodeResult encodes the result of an entry.
-func encodeResult[T any](value T, fieldsOf func(f *codec.Fields, value *T)) fsm.PlaneResult {
-	f := codec.Fields{}
-	fieldsOf(&f, &value)
-	return f.Out
-}
-
-// decodeResult decodes the result of an entry. If the state machine returned an error instead of a result, it returns
-// that error.
-func decodeResult[T any](result any, fieldsOf func(f *codec.Fields, value *T)) (value T, err error) {
-	encoded, ok := result.(fsm.PlaneResult)
-	if !ok {
-		if err, isError := result.(error); isError {
-			return value, err
+	if o.Kafka.Servers != nil {
+		if err := p.addKafka(); err != nil {
+			return nil, err
 		}
-		return value, fmt.Errorf("bug: a result of type %T", result)
+		commands.EventsBlocked = func(until time.Time) bool { return p.rest.EventsBlocked(until) }
 	}
-	reader := codec.Reader{Data: encoded}
-	fieldsOf(&codec.Fields{In: &reader}, &value)
-	reader.End()
-	if reader.Err != nil {
-		return value, errors.Join(errors.New("cannot decode the result of a write"), reader.Err)
+	if o.Simulation == nil {
+		if err := p.openPrefixStore(); err != nil {
+			return nil, err
+		}
+		p.addProber()
+		p.addHitMeter()
+		p.addLivenessProbe()
 	}
-	return value, nil
+	if o.Simulation == nil || o.DataDir != "" {
+		p.addEraser()
+		commands.ConfirmErasure = p.eraser.Confirm
+	}
+	p.outbox = outbox.New(outbox.Options{
+		Log: o.Node, Directory: o.Directory, TokenMemory: o.TokenMemory, DrainTimeout: simulation.DrainTimeout,
+		Logger: o.Logger.Named("outbox"),
+	})
+	p.commander = servers.NewCommander(commands)
+	p.healer = repair.New(repair.Options{
+		Log: o.Node, Directory: o.Directory, Servers: p.client, L1Servers: p.client, NoPrefetch: o.NoPrefetch,
+		Panics: o.Panics, Logger: o.Logger.Named("healing"),
+	})
+
+	p.supervise("heartbeat reports", p.tracker.Serve)
+	p.supervise("prefetch cleanup", func(ctx context.Context) error {
+		return client.CleanPrefetches(ctx, p.client, o.Directory.Server)
+	})
+	p.serve(p.servePrefixes)
+	p.lead(p.tracker.LeaderTask(), p.healer.LeaderTask())
+	p.lead(p.commander.LeaderTasks()...)
+	p.parts.PeerHandlers["/coordinator/"] = p.tracker.PeerHandler()
+	p.parts.PeerHandlers["/storage/"] = p.commander.StorageHandler()
+	p.parts.PeerHandlers[prefixesPath] = http.HandlerFunc(p.handlePrefixRequest)
+	return p, nil
 }
 
-// int64Fields encodes or decodes a result that is a single integer.
-func int64Fields(f *codec.Fields, value *int64) { f.Int(value) }
+// addKafka creates the consumer, which starts when the checkpoint has been imported.
+func (p *Plane) addKafka() (err error) {
+	o := p.opts
+	p.kafka, err = kafka.New(kafka.Options{
+		Servers: o.Kafka.Servers, Topic: o.Kafka.Topic, Name: o.Kafka.Name, Log: o.Node, Directory: o.Directory,
+		TokenMemory: o.TokenMemory, After: p.imported, Logger: o.Logger.Named("kafka"),
+	})
+	if err != nil {
+		return err
+	}
+	p.lead(p.kafka.LeaderTask())
+	return nil
+}
+
+// apiKey returns the key for requests to MP servers, which accept the same keys as the plane.
+func (p *Plane) apiKey() string { return cmp.Or(p.opts.Keys...) }
+
+// supervise is like serve for a function that can start over after a panic.
+func (p *Plane) supervise(name string, run func(context.Context) error) {
+	p.serve(func(ctx context.Context) error { return p.opts.Panics.Supervise(ctx, p.opts.Logger, name, run) })
+}
+
+// serve adds functions that run on every replica.
+func (p *Plane) serve(run ...func(context.Context) error) {
+	p.parts.Serve = append(p.parts.Serve, run...)
+}
+
+// lead adds tasks that run on the leader.
+func (p *Plane) lead(tasks ...cluster.LeaderTask) {
+	p.parts.LeaderTasks = append(p.parts.LeaderTasks, tasks...)
+}
+
+// Assemble creates the REST server, and returns everything that the replica must run. shared holds the options that
+// both planes have in common, such as TLS and authentication. Call it once.
+func (p *Plane) Assemble(shared api.Options) (Parts, error) {
+	o := p.opts
+	apiOptions := p.apiOptions(shared)
+	var err error
+	if p.rest, err = api.New(apiOptions); err != nil {
+		return Parts{}, err
+	}
+	p.parts.REST = p.rest.Server
+	// Of the forwarded requests, the plane takes only the commands for MP servers. The controller takes the others.
+	p.parts.PeerHandlers["/rest/cache/"] = p.rest.PeerHandler()
+	p.parts.PeerHandlers["/rest/instances/"] = p.rest.PeerHandler()
+
+	if o.Addr == "" {
+		close(p.imported) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
+		if o.Simulation != nil {
+			p.serve(p.outbox.Serve) // The simulation calls the REST handler directly.
+		}
+		return p.parts, nil
+	}
+	importCheckpoint, err := p.prepareCheckpointImport()
+	if err != nil {
+		return Parts{}, err
+	}
+	// The outbox starts after the checkpoint import, because cache events are newer than the checkpoint. It stops
+	// after the REST server, so that it can commit the last events through the next leader.
+	p.parts.ServeREST = func(ctx context.Context) error {
+		outboxCtx, end := context.WithCancel(context.WithoutCancel(ctx))
+		defer end()
+		var both errgroup.Group
+		both.Go(func() error {
+			importCheckpoint(ctx)
+			close(p.imported)
+			return p.outbox.Serve(outboxCtx)
+		})
+		both.Go(func() error {
+			defer end()
+			return p.rest.Serve(ctx)
+		})
+		return both.Wait()
+	}
+	return p.parts, nil
+}
+
+// apiOptions completes the options of the REST server with the plane's components and settings.
+func (p *Plane) apiOptions(a api.Options) api.Options {
+	o := p.opts
+	a.Node = o.Node
+	a.State = o.State
+	a.Directory = o.Directory
+	a.Addr = o.Addr
+	a.IdleTimeout = max(o.KeepAlive, 2*time.Minute)
+	a.Heard = p.tracker.RecordHeartbeat
+	a.Silence = p.tracker.HeartbeatAges
+	a.Outbox = p.outbox
+	a.Commander = p.commander
+	a.Servers = p.client
+	a.Departures = p.departures
+	a.ChunkSize = o.ChunkSize
+	a.HashAlgorithm = o.HashAlgorithm
+	a.BlendStride = o.BlendStride
+	a.LeaseShare = o.LeaseShare
+	a.NoEviction = o.NoEviction
+	a.NoPrefetch = o.NoPrefetch
+	a.DiscardsTokenIDs = o.TokenMemory <= 0
+	a.Logger = o.Logger.Named("coordinator")
+	a.Loops = map[string]*loopstats.Loop{"health": &p.tracker.Checks, "healing": &p.healer.Passes}
+	a.Kafka = p.kafka
+	if !o.NoEviction {
+		a.Loops["eviction"] = &p.commander.Looks
+	}
+	if o.Simulation == nil {
+		a.Probe = p.prober.Result
+		a.HitRate = p.hitMeter.Report
+	}
+	return a
+}
+
+// Close releases the plane's resources after its parts have stopped.
+func (p *Plane) Close() {
+	if p.rest != nil {
+		p.rest.Close(context.Background())
+	}
+	p.client.Close()
+	p.closePrefixStore()
+}

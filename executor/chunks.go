@@ -4,9 +4,9 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/prompthash"
 	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
-	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -9,9 +9,9 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // Dialer sends requests to workers. LMCache's in-process workers answer on a ZMQ REP

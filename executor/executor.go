@@ -11,9 +11,9 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )

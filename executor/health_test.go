@@ -6,7 +6,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // A health check returns one code per worker, in rank order, even if other workers hang or are unreachable.

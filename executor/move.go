@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

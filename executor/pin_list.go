@@ -10,8 +10,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/fault"
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

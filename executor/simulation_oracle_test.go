@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/fault"
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

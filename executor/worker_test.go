@@ -11,8 +11,8 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/testutil"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // worker is a fake LMCache worker. It records the requests that it receives.

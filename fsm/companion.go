@@ -8,8 +8,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/fsm/companion"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/osutil/companion"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -9,8 +9,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -5,7 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/registry/index"
 )

@@ -9,8 +9,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/internal/diagnose"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // diagnose returns the response of /diagnose. An empty instance selects all.

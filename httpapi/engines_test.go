@@ -11,7 +11,7 @@ import (
 
 	"github.com/vmihailenco/msgpack/v5"
 
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // TestQuery tests that /query reports each engine's prefix in memory and on disk, in JSON and in MessagePack.

@@ -13,9 +13,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
+	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers"
 )
 
 // tokenPool reuses the token slices of lookups, unless they hold more than promptlimit.Pooled tokens.

@@ -7,13 +7,13 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/httpapi/limitreport"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/ingest"
-	"github.com/kvctrl/kvctrl/internal/health/limitreport"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -18,10 +18,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/quick"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/query"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // twins are two servers with the same state. One has the fast path of package quick, and the other only net/http.

@@ -11,11 +11,11 @@ import (
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/pinttl"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers/query"
 )
 
 // routeTable lists all endpoints. Any other path is 404.

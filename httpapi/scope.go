@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // maxScopeBytes limits each field of a scope.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/registry"
 )

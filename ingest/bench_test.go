@@ -6,8 +6,8 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // BenchmarkPull_Operations measures the throughput from one PULL socket to the state machine, with an in-memory log.

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // TestRequests_WaitUntilCaughtUp tests that requests wait until a restarted replica has caught up, so that a peer

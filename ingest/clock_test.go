@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 )
 
 // clockedReplica is a Leader that has a cluster clock, as *cluster.Node does.

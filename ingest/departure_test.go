@@ -3,7 +3,7 @@ package ingest
 import (
 	"testing"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // TestDisconnectWorkers_WaitsForPendingResponse tests that a connection is closed only when it has no request in

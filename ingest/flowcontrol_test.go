@@ -7,7 +7,7 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // TestRouter_RespondsInOrderPerConnection tests that a request that waits for the log delays the later responses on its

@@ -5,7 +5,7 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // TestServer_SupportsAllProtocolGenerations tests that one server handles workers of all LMCache protocol generations

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing/synctest"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // This file contains the message delivery of TestModel, and the faults that it injects.

@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // maxRequestBytes limits a frame on a ROUTER socket. The largest request is a peer lookup with 116,000 hashes, which is

@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/registry"

@@ -8,8 +8,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // Reasons for a bad frame in addition to those of lmcache.Reasons.

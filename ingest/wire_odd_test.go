@@ -8,7 +8,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // recordedFrame is a row of wire-odd.jsonl: a malformed, unusual or misdirected message, and how LMCache 0.5.6 reacted

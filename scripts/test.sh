@@ -1,6 +1,6 @@
 #!/bin/sh
 # test.sh TIER [FLAG...]: runs one tier of the tests, and passes the flags to go test. A failure does not stop the run,
-# and the last lines list all failures. contributing/testing.md describes their make targets.
+# and the last lines list all failures. docs/contributing/testing.md describes their make targets.
 set -eu
 cd "$(dirname "$0")/.."
 tier=$1
@@ -10,7 +10,7 @@ dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 
 e2e=./tests/e2e
-planner_simulation=./coordinator/internal/simulation
+planner_simulation=./coordinator/simulation
 
 # With the default of 100, garbage collection takes up to a third of the time of the compiler and of the tests.
 test_gogc=400
@@ -18,9 +18,9 @@ test_gogc=400
 # After an edit in a planner, these packages take longer to compile than their tests spend in them, and go test compiles
 # some of them once for each planner's tests. make check therefore compiles them without optimization.
 unoptimized='./cmd/kvctrld/internal/app ./cmd/kvctrld/internal/cli ./cmd/kvctrld/internal/settings
-	./cmd/kvctrld/internal/setup ./coordinator/api ./coordinator/heal ./coordinator/plane ./coordinator/servers
-	./coordinator/internal/jobs ./coordinator/internal/storage/disks ./coordinator/internal/storage/evict
-	./coordinator/internal/simulation'
+	./cmd/kvctrld/internal/setup ./coordinator/api ./coordinator/repair ./coordinator ./coordinator/servers
+	./coordinator/jobs ./coordinator/storage/disks ./coordinator/storage/evict
+	./coordinator/simulation'
 
 # make test runs these end-to-end tests. They need no other program, and no address but 127.0.0.1.
 basic_e2e='^Test(Operations_ThroughAFollower|Cluster_Kill|Cluster_JoinAndLeave|Coordinator_LeaderIsKilled|Coordinator_Drain|Coordinator_BesideServe)$'
@@ -37,7 +37,7 @@ upgrade_e2e='^Test(Upgrade_|Agent_Upgrade)'
 # The race tier runs these packages, end-to-end tests and simulations of the cluster. The nightly run has the other
 # packages and simulations. The other end-to-end tests have deadlines that the race detector would make them miss.
 race_packages='./cluster/... ./executor/... ./fsm ./httpapi/... ./ingest ./registry/... ./coordinator/outbox
-	./coordinator/relay ./cmd/kvctrld/internal/agent ./cmd/kvctrld/internal/app'
+	./coordinator/agent/relay ./coordinator/agent ./cmd/kvctrld/internal/app'
 race_e2e='^Test(Agent|Crash|Relay)_|^TestVectors$'
 race_simulations='^TestSim_(PartitionAndHeal|JoinAndLeaveUnderLoad|SnapshotInstall|LeaderChangesUnderLoad|Everything|CorruptedReplicaIsRepaired)$'
 

@@ -11,10 +11,10 @@ import (
 	"github.com/gorilla/mux"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2type"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
-	"github.com/kvctrl/kvctrl/internal/l2/l2type"
 )
 
 // This file turns the reports of agents into problems. An agent that is in trouble reports to every replica every few

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -36,7 +36,7 @@ func TestRegister_RejectsInvalidAndOversizedFields(t *testing.T) {
 			{"long URL", `{"ip":"h","http_port":1,"p2p_advertised_url":"` + strings.Repeat("u", 1025) + `"}`,
 				"string_too_long", "p2p_advertised_url"},
 			{"much metadata", `{"ip":"h","http_port":1,"metadata":{"n":"` +
-				strings.Repeat("v", coordinator.MaxMetadata) + `"}}`, "too_long", "metadata"},
+				strings.Repeat("v", mpfsm.MaxMetadata) + `"}}`, "too_long", "metadata"},
 			{"metadata is a list", `{"ip":"h","http_port":1,"metadata":[]}`, "dict_type", "metadata"},
 			{"metadata is null", `{"ip":"h","http_port":1,"metadata":null}`, "dict_type", "metadata"},
 			{"metadata with null", `{"ip":"h","http_port":1,"metadata":{"a":null}}`, "string_type", "metadata"},
@@ -63,7 +63,7 @@ func TestRegister_RejectsInvalidAndOversizedFields(t *testing.T) {
 			"instance_id": strings.Repeat("i", 1024), "ip": strings.Repeat("h.", 126), "http_port": 65535,
 			"mq_port": 65535, "chunk_size": directory.MaxChunkSize,
 			"p2p_advertised_url": strings.Repeat("u", 1024),
-			"metadata":           map[string]string{"n": strings.Repeat("v", coordinator.MaxMetadata-1)},
+			"metadata":           map[string]string{"n": strings.Repeat("v", mpfsm.MaxMetadata-1)},
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -301,7 +301,7 @@ func TestChunkSize_MinimumAppliesOnlyUntilSizeIsBound(t *testing.T) {
 		want(t, r.send(t, "POST", "/instances", `{"ip":"h","http_port":1,"chunk_size":128}`), 409,
 			`{"detail":"Chunk size 128 is smaller than the coordinator's configured minimum 256","code":"conflict"}`)
 		// A replica with a different minimum may have bound the smaller size.
-		if _, err := r.node.Submit(t.Context(), coordinator.EncodeBindChunkSize(128)); err != nil {
+		if _, err := r.node.Submit(t.Context(), mpfsm.EncodeBindChunkSize(128)); err != nil {
 			t.Fatal(err)
 		}
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":128}`), 200, `{"chunk_size":128}`)

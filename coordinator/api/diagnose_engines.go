@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/coordinator/prompts"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // This file has the parts of a diagnosis that concern the engines' own caches.

@@ -6,9 +6,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
@@ -61,7 +61,7 @@ func (d diagnoseClient) storeHashes(b hashBatch) {
 	batch := directory.Batch{Holder: l1OfServer("b"), Seq: b.seq, Type: directory.Store,
 		Families: []chunks.Family{part.Family},
 		Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Hashes: slices.Concat(b.hashes...)}}}
-	entry := coordinator.EncodeEvents(0, []directory.Batch{batch})
+	entry := mpfsm.EncodeEvents(0, []directory.Batch{batch})
 	if _, err := d.cluster.all[0].node.Submit(d.t.Context(), entry); err != nil {
 		d.t.Fatal(err)
 	}

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
@@ -37,7 +37,7 @@ func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, layout sto
 	b := directory.Batch{Holder: h, Seq: seq, Type: directory.Store, Families: []chunks.Family{part.Family},
 		Runs: []chunks.Run{{Ranks: layout.rankMask, Size: 10, Hashes: hasher.Hashes(nil, prompt)}}}
 	r := c.all[0]
-	applied, err := r.node.Submit(c.t.Context(), coordinator.EncodeEvents(0, []directory.Batch{b}))
+	applied, err := r.node.Submit(c.t.Context(), mpfsm.EncodeEvents(0, []directory.Batch{b}))
 	if err != nil {
 		c.t.Fatal(err)
 	}

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/jobs"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

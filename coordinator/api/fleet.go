@@ -7,10 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"

@@ -13,11 +13,11 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/httpapi/query"
+	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/podmap"
-	"github.com/kvctrl/kvctrl/routers/query"
 )
 
 // minCPUTime calls do several times and returns the lowest CPU time, which is stable on a busy machine.

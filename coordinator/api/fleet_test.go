@@ -5,9 +5,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 )
 
 func TestSumTier(t *testing.T) {

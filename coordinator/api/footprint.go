@@ -16,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

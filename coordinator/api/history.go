@@ -5,10 +5,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
+	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 	"github.com/kvctrl/kvctrl/registry"
 )

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 	"github.com/kvctrl/kvctrl/registry"
 )

@@ -2,9 +2,9 @@ package api
 
 import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // hitRateReport returns the served hit rate and the recomputed share, or nil if there are no figures yet.

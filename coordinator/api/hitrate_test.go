@@ -7,8 +7,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/query"
+	"github.com/kvctrl/kvctrl/httpapi/query"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 func TestHitRate_CountsHitsAndMissesOfEveryLookupRoute(t *testing.T) {

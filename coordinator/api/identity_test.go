@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/registry"
@@ -232,7 +232,7 @@ func TestAttention_ReportsStorageOfServerAbsentForADay(t *testing.T) {
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
 		expireAfter := func(d time.Duration) {
 			at := registry.Micros(time.Now().Add(d).UnixMicro())
-			if _, err := r.node.Submit(t.Context(), coordinator.EncodeExpire(nil, nil, at)); err != nil {
+			if _, err := r.node.Submit(t.Context(), mpfsm.EncodeExpire(nil, nil, at)); err != nil {
 				t.Fatal(err)
 			}
 		}

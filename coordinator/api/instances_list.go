@@ -4,10 +4,10 @@ import (
 	"maps"
 	"net/http"
 
+	"github.com/kvctrl/kvctrl/coordinator/departure"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
-	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
+	"github.com/kvctrl/kvctrl/coordinator/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/p2p"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 

@@ -8,13 +8,13 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
+	"github.com/kvctrl/kvctrl/coordinator/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
-	"github.com/kvctrl/kvctrl/routers"
 )
 
 // directoryRoutes returns the routes that look up and list the placements of chunks. Every replica serves them from its

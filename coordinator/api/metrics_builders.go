@@ -3,8 +3,8 @@ package api
 import (
 	"strconv"
 
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // This file has the constructors of Prometheus metrics whose values are computed from a planeSample at scrape time.

@@ -5,8 +5,8 @@ import (
 	"maps"
 	"math"
 
+	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/routers/query"
 )
 
 // responseSchemas is a JSON object that maps the schema names in replica.Route.Answer to JSON Schemas.

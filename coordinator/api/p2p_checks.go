@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
+	"github.com/kvctrl/kvctrl/coordinator/p2p"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
+	"github.com/kvctrl/kvctrl/coordinator/p2p"
 )
 
 func TestCheckPeers(t *testing.T) {

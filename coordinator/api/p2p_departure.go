@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/departure"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )

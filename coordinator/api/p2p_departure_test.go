@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
+	"github.com/kvctrl/kvctrl/coordinator/departure"
+	"github.com/kvctrl/kvctrl/coordinator/p2p"
 )
 
 // deregister sends a server's deregistration to a replica. The returned function waits for the response, and returns

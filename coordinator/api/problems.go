@@ -10,9 +10,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/httpapi/limitreport"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
-	"github.com/kvctrl/kvctrl/internal/health/limitreport"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"

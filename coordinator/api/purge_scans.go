@@ -9,14 +9,14 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/purge"
+	"github.com/kvctrl/kvctrl/coordinator/storage/diskscan"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2type"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
-	"github.com/kvctrl/kvctrl/internal/l2/l2type"
+	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers"
 )
 
 // This file supplies a purge with what the index cannot show: the results of scan sidecars, and the engines' caches.

@@ -12,9 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/podmap"
-	"github.com/kvctrl/kvctrl/routers/query"
+	"github.com/kvctrl/kvctrl/httpapi/query"
+	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 )
 
 // Until a silent server expires, every replica ranks it after live servers with an equal match, on both routes.

@@ -15,10 +15,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/query"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // startTwins starts two servers on one directory, in which mp-1 holds quicktest.Prompt(2000) of the model m. Only the

@@ -10,9 +10,9 @@ import (
 
 	"github.com/gorilla/mux"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -159,8 +159,8 @@ func (s *Server) handleSetQuota(w http.ResponseWriter, r *http.Request, body res
 		return badRequest(err.Error())
 	}
 	_, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("the quota of %q", salt), adviceRetry,
-		coordinator.EncodeQuota(salt, int64(body["limit_gb"].Float*gib)), coordinator.DecodeQuota)
-	if errors.Is(err, coordinator.ErrFull) {
+		mpfsm.EncodeQuota(salt, int64(body["limit_gb"].Float*gib)), mpfsm.DecodeQuota)
+	if errors.Is(err, mpfsm.ErrFull) {
 		return rest.Problemf(rest.CodeBusy, "cannot add a quota for %q: the limit is %d quotas, with %d MiB of "+
 			"salts in total; remove unused quotas, or use the default quota", salt, directory.MaxQuotas,
 			directory.MaxQuotaBytes>>20)
@@ -185,7 +185,7 @@ func (s *Server) handleDeleteQuota(w http.ResponseWriter, r *http.Request) error
 	status := "not_found"
 	if wire.CheckSalt(salt) == nil { // an invalid salt cannot have a quota
 		existed, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("the removal of the quota of %q", salt), adviceRetry,
-			coordinator.EncodeQuota(salt, directory.NoQuota), coordinator.DecodeQuota)
+			mpfsm.EncodeQuota(salt, directory.NoQuota), mpfsm.DecodeQuota)
 		if err != nil {
 			return err
 		}
@@ -224,7 +224,7 @@ func (s *Server) handleSetDefaultQuota(w http.ResponseWriter, r *http.Request, b
 		response.Limit = new(rest.Float(limit.Float))
 	}
 	_, err := proposeOperatorWrite(s, w, r, "the default quota", adviceRetry,
-		coordinator.EncodeDefaultQuota(size), noResult)
+		mpfsm.EncodeDefaultQuota(size), noResult)
 	if err != nil {
 		return err
 	}

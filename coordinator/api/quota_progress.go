@@ -5,7 +5,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
+	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/registry"
 )

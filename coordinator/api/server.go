@@ -7,11 +7,11 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
+	"github.com/kvctrl/kvctrl/coordinator/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // Server is the HTTP server of the coordinator plane. New creates the server, Open starts listening, Serve handles

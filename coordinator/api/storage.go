@@ -8,16 +8,16 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
+	"github.com/kvctrl/kvctrl/coordinator/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // This file has GET /storage and the metrics of L2 pools.

@@ -8,11 +8,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
+	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -54,7 +54,7 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 			disk.Backend = "fs"
 			disk.Location = "/cache"
 			update := topology.Update{Changes: []topology.Change{{Action: topology.Attach, Attachment: disk}}}
-			if _, err := r.node.Submit(t.Context(), coordinator.EncodeLayout(update)); err != nil {
+			if _, err := r.node.Submit(t.Context(), mpfsm.EncodeLayout(update)); err != nil {
 				t.Fatal(err)
 			}
 			c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
@@ -112,7 +112,7 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 				})
 			}
 			update.Revision = r.api.opts.Directory.Layout().Revision()
-			if _, err := r.node.Submit(t.Context(), coordinator.EncodeLayout(update)); err != nil {
+			if _, err := r.node.Submit(t.Context(), mpfsm.EncodeLayout(update)); err != nil {
 				t.Fatal(err)
 			}
 			body := r.send(t, "GET", "/storage", "").Body.String()

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -12,9 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/httpapi/query"
+	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/query"
 )
 
 // layoutChunkSize is the number of tokens in a chunk of the prompt that storedLayouts describes.

@@ -5,12 +5,12 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 )
 

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -63,11 +63,11 @@ func TestWrite_TimedOutWriteDoesNotUndoNewerWrite(t *testing.T) {
 			{register("1"), register("2")},
 			{writeRequest{"POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`}, register("3")},
 		} {
-			for _, stall := range []fsm.Type{coordinator.TypeTicketed, coordinator.TypeIssueTicket} {
+			for _, stall := range []fsm.Type{mpfsm.TypeTicketed, mpfsm.TypeIssueTicket} {
 				node.stall = stall
 				status := send(x.older)
 				// The outcome is unknown (504) only if the write itself was submitted, not just its ticket.
-				outcomeUnknown := status == 504 && stall != coordinator.TypeIssueTicket
+				outcomeUnknown := status == 504 && stall != mpfsm.TypeIssueTicket
 				if status != 503 && !outcomeUnknown {
 					t.Fatalf("%v with entry type %d stalled: got status %d", x.older, stall, status)
 				}
@@ -213,7 +213,7 @@ func TestChunkSize_HugeSizeFromOlderReleaseIsHarmless(t *testing.T) {
 	for _, size := range []int64{1 << 45, 1 << 62, math.MaxInt64} {
 		withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
 			r := c.all[0]
-			if _, err := r.node.Submit(t.Context(), coordinator.EncodeBindChunkSize(size)); err != nil {
+			if _, err := r.node.Submit(t.Context(), mpfsm.EncodeBindChunkSize(size)); err != nil {
 				t.Fatal(err)
 			}
 			want(t, r.send(t, "POST", "/instances", server1), 200, "")

@@ -31,7 +31,7 @@
 //	s.Release()
 //
 // coordinator/directory writes to the table, and coordinator saves and restores its snapshots. coordinator/api,
-// coordinator/feed, coordinator/heal and coordinator/servers read the table.
+// coordinator/feed, coordinator/repair and coordinator/servers read the table.
 //
 // DESIGN.md explains the data structure, the invariants and the measured costs.
 package chunks

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 )
 
 // This file moves placements between L2 pools, and sums them up by writer.

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
-	"github.com/kvctrl/kvctrl/coordinator/internal/oldest"
+	"github.com/kvctrl/kvctrl/coordinator/oldest"
 )
 
 // This file finds candidates for eviction from L2. nowMinute is always the current Unix minute.

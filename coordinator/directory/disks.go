@@ -8,7 +8,7 @@ import (
 )
 
 // This file records where the private L2 pools are, so that a pool can pass to a server with another ID. The leader
-// decides when that happens (package coordinator/internal/storage/disks). The records need format level 5.
+// decides when that happens (package coordinator/storage/disks). The records need format level 5.
 
 // maxDisks is the maximum number of disk records. All replicas must use the same value.
 const maxDisks = 4 * MaxStreams

@@ -4,7 +4,7 @@ import (
 	"bytes"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/purge"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

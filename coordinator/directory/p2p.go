@@ -3,7 +3,7 @@ package directory
 import (
 	"maps"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
+	"github.com/kvctrl/kvctrl/coordinator/p2p"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 )
 
 // This file applies the layout of the L2 stores, which needs format level 6. See package topology.

@@ -1,8 +1,8 @@
 package directory
 
-import "github.com/kvctrl/kvctrl/coordinator/internal/vanished"
+import "github.com/kvctrl/kvctrl/coordinator/vanished"
 
-// This file stores the records of vanished servers, which need format level 6. Package coordinator/internal/vanished
+// This file stores the records of vanished servers, which need format level 6. Package coordinator/vanished
 // explains them.
 
 // maxVanished is the maximum number of records. The oldest is dropped first. All replicas must use the same value.

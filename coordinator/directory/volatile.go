@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 )
 
 // This file ties the placements of volatile L2 adapters to the process that stored them, like those of L1. The proposer

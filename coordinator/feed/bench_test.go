@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 func processCPUTime(b *testing.B) time.Duration {

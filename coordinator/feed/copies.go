@@ -5,10 +5,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // anyTier is the index of the element of chunks.CompleteGroups.Groups that covers L1 and L2 combined. The other

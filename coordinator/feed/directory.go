@@ -1,10 +1,10 @@
 package feed
 
 import (
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 )
 
 // chunkDirectory is the part of *directory.Directory that a Feed uses.

@@ -4,8 +4,8 @@ import (
 	"sync"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/coordinator/prompts"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // searchPool holds *prompts.Search values, so that lookups reuse their buffers for hashes and results.

@@ -3,11 +3,11 @@ package feed
 import (
 	"testing"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // The server's disk has one chunk of the prompt for two ranks, and two chunks from an earlier deployment with one.

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers"
 )
 
 // Snapshots, large pins and a slow disk hold the locks of the directory and of the prefix store for long. The test

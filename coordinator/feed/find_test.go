@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // prefixChunks has the lengths of a routers.PrefixMatch, in chunks.

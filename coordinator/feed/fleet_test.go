@@ -3,9 +3,9 @@ package feed
 import (
 	"testing"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
@@ -127,7 +127,7 @@ func (f *fleet) delete(p location, prompt []uint32) { f.report(p, directory.Dele
 
 // reload takes a snapshot of the directory and installs it.
 func (f *fleet) reload() {
-	plane := coordinator.Plane{Directory: f.Directory}
+	plane := mpfsm.Plane{Directory: f.Directory}
 	l := plane.Loader()
 	if s := plane.Capture(); s != nil {
 		for part := range s.Parts() {

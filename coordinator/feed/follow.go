@@ -7,8 +7,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // ErrFollowed is returned by Follow and FollowPlacements if the directory already has a subscriber.

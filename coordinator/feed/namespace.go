@@ -3,9 +3,9 @@ package feed
 import (
 	"slices"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // namespace records what a subscription has published for the chunks of one model, tenant (cache salt) and set of tags.

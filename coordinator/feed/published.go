@@ -3,7 +3,7 @@ package feed
 import (
 	"iter"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 

@@ -4,9 +4,9 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 	"github.com/kvctrl/kvctrl/internal/osutil/slabmap"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // chunkState is the current state of one chunk, in the form in which it is published to the subscriber.

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/attached"
-	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/coordinator/attached"
+	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 func suffixOf(update int) string { return fmt.Sprintf("~kv%016x", update) }

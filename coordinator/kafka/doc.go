@@ -12,7 +12,7 @@
 //	c, err := kafka.New(kafka.Options{Servers: brokers, Topic: topic, Log: node, Directory: dir})
 //	tasks = append(tasks, c.LeaderTask())
 //
-// Callers: coordinator/plane runs the task, and coordinator/api reports the statistics.
+// Callers: coordinator runs the task, and coordinator/api reports the statistics.
 //
 // Goroutines: each session starts a bounded number of goroutines and waits for them. One refreshes the topic metadata,
 // one polls for records, and up to four decode one partition each. An outbox commits the decoded batches. If the log is

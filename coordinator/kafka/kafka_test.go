@@ -16,8 +16,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
@@ -32,7 +32,7 @@ type leader struct {
 
 func newLeader() *leader {
 	dir := &directory.Directory{}
-	return &leader{memlog.New(coordinator.Plane{Directory: dir}), dir}
+	return &leader{memlog.New(mpfsm.Plane{Directory: dir}), dir}
 }
 
 // world holds a fake Kafka broker, a producer, and the leader for which the tests run consumers.
@@ -378,7 +378,7 @@ func TestConsumer_LargeRecord(t *testing.T) {
 	for _, entry := range w.Entries() {
 		largest = max(largest, len(entry))
 	}
-	if largest > fsm.MaxEntry || largest < coordinator.PartSize/2 {
+	if largest > fsm.MaxEntry || largest < mpfsm.PartSize/2 {
 		t.Errorf("the largest entry has %d bytes", largest)
 	}
 }

@@ -20,13 +20,13 @@
 // cannot. The leader therefore probes the HTTP port of a server that has timed out, and keeps a responsive server for
 // up to three timeouts. A server that reaches no replica for longer expires, and registers again when it can.
 //
-// Every replica also withdraws dead and restarted servers from P2P, by the rules of package coordinator/internal/p2p.
+// Every replica also withdraws dead and restarted servers from P2P, by the rules of package coordinator/p2p.
 //
 // A server that expires without a drain is recorded as vanished, until it returns or is replaced. Package
-// coordinator/internal/vanished has the rules.
+// coordinator/vanished has the rules.
 //
 // Below format level 4, the state cannot record that a registration was restored from a backup. The leader therefore
 // expires such registrations at once, and running servers register again.
 //
-// Callers: coordinator/plane runs a Tracker in every replica, and coordinator/api passes heartbeats to it.
+// Callers: coordinator runs a Tracker in every replica, and coordinator/api passes heartbeats to it.
 package liveness

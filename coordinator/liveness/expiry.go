@@ -6,11 +6,11 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/vanished"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/vanished"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -78,7 +78,7 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 		if len(registrationIDs) == 0 {
 			return true
 		}
-		entry := coordinator.EncodeExpire(registrationIDs, nil, t.now())
+		entry := mpfsm.EncodeExpire(registrationIDs, nil, t.now())
 		_, err := t.opts.Log.Propose(ctx, entry)
 		if err == nil {
 			t.opts.Logger.Info("removed the MP server registrations restored from a backup; running servers will "+
@@ -106,13 +106,13 @@ func (t *Tracker) expireTimedOut(ctx context.Context) error {
 	}
 	lost, expected := t.splitExpired(expiredServers, now) // at most directory.MaxServers, which fit into one entry
 	if len(lost) > 0 {
-		entry := coordinator.EncodeVanished(vanished.Change{Add: lost, At: now})
+		entry := mpfsm.EncodeVanished(vanished.Change{Add: lost, At: now})
 		if _, err := t.opts.Log.Propose(ctx, entry); err != nil {
 			return err
 		}
 	}
 	if len(lost) == 0 || len(expected) > 0 || len(stalledStreams) > 0 {
-		if _, err := t.opts.Log.Propose(ctx, coordinator.EncodeExpire(expected, stalledStreams, now)); err != nil {
+		if _, err := t.opts.Log.Propose(ctx, mpfsm.EncodeExpire(expected, stalledStreams, now)); err != nil {
 			return err
 		}
 	}

@@ -4,8 +4,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 )
 
 const (
@@ -109,7 +109,7 @@ func (l *lastSeenTable) check(
 
 	for _, stream := range streams {
 		stalled := !isRegistered[stream.Instance] && timedOut(lastEvent[stream.Instance])
-		if stalled && len(stalledStreams) < coordinator.MaxSilent {
+		if stalled && len(stalledStreams) < mpfsm.MaxSilent {
 			stalledStreams = append(stalledStreams, stream)
 		}
 	}

@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
@@ -61,7 +61,7 @@ func newProbingFleet(t *testing.T, probe func(context.Context, directory.Server)
 	f := &fleet{t: t, ctx: ctx}
 	for i := range f.nodes {
 		n := &node{fleet: f, directory: &directory.Directory{}}
-		n.log = memlog.New(coordinator.Plane{Directory: n.directory})
+		n.log = memlog.New(mpfsm.Plane{Directory: n.directory})
 		n.Tracker = New(Options{Log: n, Leader: n, Directory: n.directory, Timeout: timeout, CheckInterval: check})
 		n.SetProbe(probe)
 		f.nodes[i] = n
@@ -177,7 +177,7 @@ func (n *node) pause() (resume func()) {
 // register registers a server and returns its new registration ID.
 func (f *fleet) register(id string) uint64 {
 	registrationID := uint64(f.logLength()) + 1
-	f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: "10.0.0.7", HTTPPort: 8080,
+	f.commit(mpfsm.EncodeRegister(directory.Registration{ID: id, IP: "10.0.0.7", HTTPPort: 8080,
 		Lease: registrationID, At: 1}, 0))
 	return registrationID
 }

@@ -5,9 +5,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/departure"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
+	"github.com/kvctrl/kvctrl/coordinator/p2p"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"

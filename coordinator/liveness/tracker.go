@@ -11,11 +11,11 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
+	"github.com/kvctrl/kvctrl/coordinator/departure"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/departure"
-	"github.com/kvctrl/kvctrl/coordinator/internal/loopstats"
-	"github.com/kvctrl/kvctrl/coordinator/internal/p2p"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
+	"github.com/kvctrl/kvctrl/coordinator/loopstats"
+	"github.com/kvctrl/kvctrl/coordinator/p2p"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )

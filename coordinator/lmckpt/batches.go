@@ -5,9 +5,9 @@ import (
 	"math"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 )
 
 // keysPerGroup is the number of consecutive keys that Checkpoint.Batches groups by holder at a time.
@@ -81,7 +81,7 @@ func groupIntoBatches(keys []checkpointKey, tokensByHash map[string]directory.Ch
 	for _, holder := range holders {
 		stored := storedBy[holder]
 		b := directory.Batch{Type: directory.Store, Holder: holder, Contents: stored.contents}
-		b.Families, b.Runs = coordinator.Runs(stored.keys, stored.values)
+		b.Families, b.Runs = mpfsm.Runs(stored.keys, stored.values)
 		batches = append(batches, b)
 	}
 	if len(accessed.keys) == 0 {
@@ -89,7 +89,7 @@ func groupIntoBatches(keys []checkpointKey, tokensByHash map[string]directory.Ch
 	}
 	// The accesses are reported for L1, because L1 accesses do not change the LRU order of L2.
 	b := directory.Batch{Type: directory.Access, Holder: chunks.Holder{Tier: chunks.L1}}
-	b.Families, b.Runs = coordinator.Runs(accessed.keys, accessed.values)
+	b.Families, b.Runs = mpfsm.Runs(accessed.keys, accessed.values)
 	for i := range b.Runs {
 		b.Runs[i].Times = uint32(min(b.Runs[i].Size, math.MaxUint32))
 	}
@@ -101,7 +101,7 @@ func groupIntoBatches(keys []checkpointKey, tokensByHash map[string]directory.Ch
 func Steps(batches iter.Seq[directory.Batch], maxBytes int) iter.Seq[[]directory.Batch] {
 	fragments := func(yield func(directory.Batch) bool) {
 		for batch := range batches {
-			for _, fragment := range coordinator.SplitBatch(batch, maxBytes) {
+			for _, fragment := range mpfsm.SplitBatch(batch, maxBytes) {
 				fragment.Part = 0
 				fragment.More = false
 				if !yield(fragment) {
@@ -110,7 +110,7 @@ func Steps(batches iter.Seq[directory.Batch], maxBytes int) iter.Seq[[]directory
 			}
 		}
 	}
-	return splitBySize(fragments, maxBytes, coordinator.EventsSize)
+	return splitBySize(fragments, maxBytes, mpfsm.EventsSize)
 }
 
 // splitBySize yields consecutive items in groups of at most maxBytes. A larger item forms a group of its own.

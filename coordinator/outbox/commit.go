@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
@@ -122,7 +122,7 @@ func (o *Outbox) commit(ctx context.Context, parts []*part) {
 	verdicts := make([]directory.Verdict, len(parts))
 	if err == nil {
 		var all []directory.Verdict
-		if all, err = coordinator.DecodeVerdicts(applied.Result); err == nil && copy(verdicts, all) != len(parts) {
+		if all, err = mpfsm.DecodeVerdicts(applied.Result); err == nil && copy(verdicts, all) != len(parts) {
 			err = errors.New("bug: the number of results differs from the number of batches")
 		}
 	}

@@ -8,8 +8,8 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
@@ -40,7 +40,7 @@ func BenchmarkIngestWithTokenIDs(b *testing.B) {
 	d := &directory.Directory{}
 	d.OpenPrefixStore(directory.PrefixStoreOptions{Path: filepath.Join(b.TempDir(), "prefixes"), Hash: hasher.Next})
 	defer d.Prefixes().Close()
-	o := New(Options{Log: memlog.New(coordinator.Plane{Directory: d}), Directory: d, TokenMemory: 64 << 20})
+	o := New(Options{Log: memlog.New(mpfsm.Plane{Directory: d}), Directory: d, TokenMemory: 64 << 20})
 	ctx, stop := context.WithCancel(b.Context())
 	served := make(chan error)
 	go func() { served <- o.Serve(ctx) }()

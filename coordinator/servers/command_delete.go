@@ -9,9 +9,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/l2adapter"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/pools"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2adapter"
+	"github.com/kvctrl/kvctrl/coordinator/storage/pools"
+	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 )
 
 // writerTimeout returns the time per request that a delete allows the server that wrote a shared copy. It is short,

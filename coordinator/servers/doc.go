@@ -4,13 +4,13 @@
 // Client sends single requests, from any replica. Only the leader changes anything, through a Commander.
 // The directory does not change when a request is sent, but when the server reports what it has done.
 //
-//   - aliases.go: the public names of coordinator/internal/client, which sends all requests to MP servers
+//   - aliases.go: the public names of coordinator/client, which sends all requests to MP servers
 //   - gate.go: the check before every delete
 //   - command*.go: deletes and prefetches, which are sent at most once
-//   - move.go, copy.go: starting moves, drains and warm-ups, whose planners are in coordinator/internal/jobs
+//   - move.go, copy.go: starting moves, drains and warm-ups, whose planners are in coordinator/jobs
 //   - job*.go: running those planners, and their records below format level 4
 //   - perform.go: the actions of planners
-//   - evict.go: runs the planner in coordinator/internal/storage/evict; pools.go: shared L2 pools
+//   - evict.go: runs the planner in coordinator/storage/evict; pools.go: shared L2 pools
 //   - leases.go, pins.go: the expiry of leases, and the pins of a forced delete
 //
 // The comments in this package use these terms:
@@ -32,7 +32,7 @@
 //
 // DESIGN.md explains the decisions, and docs/glossary.md the terms.
 //
-// Callers: coordinator/api for operators, coordinator/heal for listings, and coordinator/plane, which runs the
+// Callers: coordinator/api for operators, coordinator/repair for listings, and coordinator, which runs the
 // leader's tasks.
 //
 // Concurrency: all exported methods may be called from any goroutine.

@@ -4,12 +4,12 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
-	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/evict"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
+	"github.com/kvctrl/kvctrl/coordinator/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

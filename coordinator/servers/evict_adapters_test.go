@@ -7,9 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 )
 
 // These tests check to which server and adapter eviction sends each delete. They use the scripted fleet, in which a
@@ -40,7 +40,7 @@ func TestEvict_TargetsServerThatMountsThePool(t *testing.T) {
 		// A pin protects a key in every object group, so chunks 01 and 03 both stay.
 		f.pin(tenantKey("01"), tenantKey("03"))
 
-		f.commit(coordinator.EncodeDefaultQuota(0))
+		f.commit(mpfsm.EncodeDefaultQuota(0))
 		defer f.lead()()
 		f.wantDeletesAfter(10*time.Second, "everything that can be deleted",
 			"a: 02/0; b fs: 02/0; b nfs: 06/0; c: 05/0")
@@ -58,7 +58,7 @@ func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 				chunks.Family{Salt: "t", Ranks: chunks.KVRank(worldSize, 0)},
 				chunks.Run{Ranks: bothRanks, Size: keyBytes, Hashes: []byte("0102")})
 		}
-		f.commit(coordinator.EncodeQuota("t", 5*keyBytes))
+		f.commit(mpfsm.EncodeQuota("t", 5*keyBytes))
 		defer f.lead()()
 		f.wantDeletesAfter(10*time.Second, "a third of eight copies", "a fs: 01/0 01/0; a s3: 01/0 01/0")
 	})
@@ -76,7 +76,7 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 		f.deregister("gone")
 		f.declareAdapter(chunks.Holder{Instance: "b", Backend: "fs"}, 0)
 
-		f.commit(coordinator.EncodeQuota("t", 0))
+		f.commit(mpfsm.EncodeQuota("t", 0))
 		defer f.lead()()
 		time.Sleep(10 * time.Second)
 		synctest.Wait()
@@ -104,7 +104,7 @@ func TestEvict_FailingAdapterDoesNotBlockOtherAdapter(t *testing.T) {
 		disk := chunks.Holder{Instance: "a", Backend: "fs"}
 		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "t", "0102")
 		f.store(disk, "t", "03040506")
-		f.commit(coordinator.EncodeQuota("t", 2*keyBytes))
+		f.commit(mpfsm.EncodeQuota("t", 2*keyBytes))
 		f.servers["a"].respond = func(w http.ResponseWriter, _ *http.Request) bool {
 			if strings.HasPrefix(f.latestDelete("a"), "a s3") {
 				w.WriteHeader(http.StatusNotFound)

@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -31,7 +31,7 @@ func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
 		server.DelayReports(true)
 		f.wantDeletes(3*time.Second, "no quota", "")
 
-		f.state.Commit(t, coordinator.EncodeQuota("t", 5*chunkBytes))
+		f.state.Commit(t, mpfsm.EncodeQuota("t", 5*chunkBytes))
 		f.wantDeletes(2*time.Second, "over the quota", "mp-0: 2 3 4")
 		f.wantDeletes(10*time.Second, "until it is reported", "")
 		evictions := f.evictions()
@@ -46,11 +46,11 @@ func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
 
 		// From here on, the index keeps listing the chunks 5, 6 and 1, so only a new quota starts a round.
 		server.DelayReports(true)
-		f.state.Commit(t, coordinator.EncodeQuota("t", 0))
+		f.state.Commit(t, mpfsm.EncodeQuota("t", 0))
 		f.wantDeletes(2*time.Second, "a quota of 0", "mp-0: 5 6 1")
-		f.state.Commit(t, coordinator.EncodeQuota("t", directory.NoQuota))
+		f.state.Commit(t, mpfsm.EncodeQuota("t", directory.NoQuota))
 		f.wantDeletes(2*time.Second, "no quota again", "")
-		f.state.Commit(t, coordinator.EncodeDefaultQuota(chunkBytes))
+		f.state.Commit(t, mpfsm.EncodeDefaultQuota(chunkBytes))
 		f.wantDeletes(3*time.Second, "a default", "mp-0: 5")
 
 		const wantConfirmed = 3 + 3 + 1 // the keys of the three requests above
@@ -77,9 +77,9 @@ func TestEvict_BacksOffFailingServersOnly(t *testing.T) {
 			}
 			return nil, nil
 		})
-		f.state.Commit(t, coordinator.EncodeQuota("t", 10))
+		f.state.Commit(t, mpfsm.EncodeQuota("t", 10))
 		f.wantDeletes(8*time.Second, "one hangs and one refuses", "mp-0: 1; mp-1: 1; mp-2: 1")
-		f.state.Commit(t, coordinator.EncodeQuota("u", 0))
+		f.state.Commit(t, mpfsm.EncodeQuota("u", 0))
 		f.wantDeletes(10*time.Second, "another tenant, meanwhile", "mp-3: 1")
 		f.wantDeletes(30*time.Second, "during the backoff", "")
 		evictions := f.evictions()
@@ -104,7 +104,7 @@ func TestEvict_BacksOffFailingServersOnly(t *testing.T) {
 func TestEvict_NextLeaderWaitsForPendingReports(t *testing.T) {
 	withStorageFleet(t, eachSecond, []string{"t"}, func(f *storageFleet) {
 		f.storeChunks(0, 1, 2)
-		f.state.Commit(t, coordinator.EncodeQuota("t", 150))
+		f.state.Commit(t, mpfsm.EncodeQuota("t", 150))
 		f.onDelete(hang)
 		f.wantDeletes(1500*time.Millisecond, "first leader", "mp-0: 1")
 		f.resign()

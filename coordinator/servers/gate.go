@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/client"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 )
 
@@ -55,7 +55,7 @@ func newGate(o Options, deleter *client.Deleter, now func() time.Time) *gate {
 	g.barrier = fence.NewBarrier(func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 		defer cancel()
-		applied, err := o.Log.Propose(ctx, coordinator.EncodeBarrier())
+		applied, err := o.Log.Propose(ctx, mpfsm.EncodeBarrier())
 		if err == nil {
 			g.lastBarrier.Store(&applied)
 		}

@@ -3,8 +3,8 @@ package servers
 import (
 	"context"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/inspect"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/coordinator/storage/inspect"
 )
 
 // listPageSize is LMCache's maximum.

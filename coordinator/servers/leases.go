@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/internal/syncutil/clustertime"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -23,7 +23,7 @@ func (c *Commander) expireLeases(ctx context.Context, _ uint64) error {
 			continue
 		}
 		if now := c.opts.Now(); c.opts.Directory.HasExpiredLeases(now.Unix()) {
-			err := c.propose(ctx, coordinator.EncodeExpire(nil, nil, registry.Micros(now.UnixMicro())))
+			err := c.propose(ctx, mpfsm.EncodeExpire(nil, nil, registry.Micros(now.UnixMicro())))
 			if err != nil && ctx.Err() == nil {
 				c.opts.Logger.Warn("cannot release pins whose TTL has expired; will retry", "error", err)
 			}

@@ -5,9 +5,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 )
 
 // A leased chunk stays although its tenant is over its quota, and each use extends a renewable lease. A lease neither
@@ -19,10 +19,10 @@ func TestLeases(t *testing.T) {
 		const ttl = 60                                          // in seconds
 		for chunk, renew := range map[int]int64{1: 0, 2: ttl} { // Only the lease of chunk 2 is renewable.
 			idempotencyKey := uint64(ttl + renew)
-			f.state.Commit(t, coordinator.EncodeLease(idempotencyKey, []chunks.Key{f.key(0, chunk)},
+			f.state.Commit(t, mpfsm.EncodeLease(idempotencyKey, []chunks.Key{f.key(0, chunk)},
 				directory.Lease{Until: began.Unix() + ttl, Renew: renew}, directory.NoQuota))
 		}
-		f.state.Commit(t, coordinator.EncodeQuota("t", chunkBytes))
+		f.state.Commit(t, mpfsm.EncodeQuota("t", chunkBytes))
 		wantLeasedAt := func(when time.Duration, want int) {
 			t.Helper()
 			time.Sleep(time.Until(began.Add(when)))

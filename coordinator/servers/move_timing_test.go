@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -19,8 +19,8 @@ func (f *jobFleet) commitTimedOutMove(skew time.Duration) {
 	job, err := f.moveJob(&move)
 	f.check(err)
 	job.Created = registry.Micros(time.Now().Add(skew).UnixMicro())
-	f.state.Commit(f.t, coordinator.EncodeCreateJob(job))
-	f.state.Commit(f.t, coordinator.EncodeUpdateJob(job.ID, directory.JobStatus{
+	f.state.Commit(f.t, mpfsm.EncodeCreateJob(job))
+	f.state.Commit(f.t, mpfsm.EncodeUpdateJob(job.ID, directory.JobStatus{
 		Sequence:     1,
 		MoveProgress: directory.MoveProgress{Accepted: true, DeleteStarted: true},
 		Result:       directory.JobResult{State: registry.EventTimedOut, Cause: "timeout", Finished: job.Created},

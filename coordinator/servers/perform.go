@@ -6,9 +6,9 @@ import (
 	"fmt"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator/internal/client"
-	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/coordinator/client"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 )
 
 // This file carries out the actions of planners.

@@ -6,20 +6,20 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/l2/l2type"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2type"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// removePlacements removes holder's copies of keys from the directory, with one log entry per coordinator.MaxLost
+// removePlacements removes holder's copies of keys from the directory, with one log entry per mpfsm.MaxLost
 // keys. It is for copies that were deleted on a server but whose deletion no cache event will report. It sends
 // nothing to any server.
 func (c *Commander) removePlacements(ctx context.Context, holder chunks.Holder, keys []chunks.Key) error {
-	for batch := range slices.Chunk(keys, coordinator.MaxLost) {
-		if err := c.propose(ctx, coordinator.EncodeLost(holder, batch)); err != nil {
+	for batch := range slices.Chunk(keys, mpfsm.MaxLost) {
+		if err := c.propose(ctx, mpfsm.EncodeLost(holder, batch)); err != nil {
 			return fmt.Errorf("cannot remove deleted keys from the directory: %w", err)
 		}
 	}
@@ -81,14 +81,14 @@ func newestOperation(reg *registry.Registry, kind registry.CommandKind) (created
 	return time.UnixMicro(int64(operations[0].Created)), true
 }
 
-// markSharedPoolsIncomplete marks the index of shared L2 pools as incomplete, which makes coordinator/heal list and
+// markSharedPoolsIncomplete marks the index of shared L2 pools as incomplete, which makes coordinator/repair list and
 // repair them. It skips pools that fewer than two servers mount, and those with a native backend.
 func (c *Commander) markSharedPoolsIncomplete(ctx context.Context) error {
 	for backend, servers := range c.opts.Directory.Members().Mounts {
 		if l2type.Of(backend).Reports == l2type.ReportsOwnKeys || len(servers) < 2 {
 			continue
 		}
-		if err := c.propose(ctx, coordinator.EncodeLost(directory.Pool{Backend: backend}.Holder(), nil)); err != nil {
+		if err := c.propose(ctx, mpfsm.EncodeLost(directory.Pool{Backend: backend}.Holder(), nil)); err != nil {
 			return err
 		}
 	}

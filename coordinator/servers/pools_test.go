@@ -5,9 +5,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -22,7 +22,7 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 		f.store(chunks.Holder{Instance: "a", Backend: "fs_native", Shared: true}, "t", "01")
 		clearLosses := func() {
 			for _, p := range []directory.Pool{s3, native} {
-				f.commit(coordinator.EncodeRepair(directory.Repair{Pool: p, Step: directory.Unlistable}))
+				f.commit(mpfsm.EncodeRepair(directory.Repair{Pool: p, Step: directory.Unlistable}))
 			}
 		}
 		wantRepairAfter := func(after time.Duration, when string, want bool) {
@@ -40,7 +40,7 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 		end := f.lead()
 		defer func() { end() }()
 		wantRepairAfter(2*time.Hour, "nothing was deleted", false)
-		f.commit(coordinator.EncodeQuota("t", 0))
+		f.commit(mpfsm.EncodeQuota("t", 0))
 		f.wantDeletesAfter(8*time.Second, "the eviction", "a fs_native: 01/0; a s3: 01/0; b: 02/0")
 		f.reportDeletes(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "01")
 		f.reportDeletes(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "02")

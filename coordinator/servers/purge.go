@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/purge"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/purge"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -35,6 +35,6 @@ func (c *Commander) StartPurge(ctx context.Context, id string, spec purge.Spec) 
 
 // CancelPurge cancels a purge if it is running. What it has deleted stays deleted.
 func (c *Commander) CancelPurge(ctx context.Context, id string) error {
-	_, err := c.jobs.propose(ctx, coordinator.EncodeCancelJob(id, c.jobs.timestamp()))
+	_, err := c.jobs.propose(ctx, mpfsm.EncodeCancelJob(id, c.jobs.timestamp()))
 	return err
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/internal/client"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 )
 
 func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 )
 
 // This file gives every replica the leader's report on eviction.

@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

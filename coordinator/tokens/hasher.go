@@ -11,7 +11,7 @@ import (
 
 	"lukechampine.com/blake3"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // Blake3 is the name of LMCache's default hash algorithm.

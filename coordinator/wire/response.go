@@ -8,7 +8,7 @@ import (
 	"strconv"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/internal/storage/topology"
+	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 

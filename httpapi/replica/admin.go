@@ -5,9 +5,9 @@ import (
 	"net/http"
 	"strconv"
 
+	"github.com/kvctrl/kvctrl/cluster/memberlist"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/replication/memberlist"
 )
 
 // CommonRoutes returns the routes that every plane serves: probes, metrics, status and cluster administration.

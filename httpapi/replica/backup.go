@@ -9,8 +9,8 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/kvctrl/kvctrl/backup"
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 )
 
 func TestDisputeReplacesTheAdviceForOtherMembers(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // HitCounter counts the prompt tokens that clients look up on one route, and how many of them were cached.

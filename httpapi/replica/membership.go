@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/memberlist"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/replication/memberlist"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 

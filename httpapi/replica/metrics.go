@@ -13,11 +13,11 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/httpapi/internal/memusage"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // metricsSample is the state of the replica at the time of one Prometheus scrape.

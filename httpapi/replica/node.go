@@ -2,8 +2,8 @@ package replica
 
 import (
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 )
 
 // Node is a released interface and cannot grow, so newer features are optional interfaces. A real node has them all.

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
 )
 
 // This file lets every replica report the problems of the fleet that only the leader can observe. Followers fetch them

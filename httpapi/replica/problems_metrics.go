@@ -3,8 +3,8 @@ package replica
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // This file exports the problems as metrics.

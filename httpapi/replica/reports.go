@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/replication/leaderrpc"
+	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 )
 
 // This file collects what only one replica knows, such as its lookup rate, from the other replicas.

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
 // This file reports the clocks, disks and memory of the replicas.

@@ -15,7 +15,7 @@ import (
 )
 
 // recorded has frames of KV events. The name of each begins with the software that wrote it.
-const recorded = "../../routers/kvevents/testdata/kv-events.jsonl"
+const recorded = "../../internal/routers/kvevents/testdata/kv-events.jsonl"
 
 // scoresAfter has the scores of a prompt after some of the frames, which are sent in the order of the file. A block has
 // 16 tokens, and counts 1 on a GPU and 0.8 in CPU memory, so a chunk of 256 tokens in CPU memory scores 12.8.

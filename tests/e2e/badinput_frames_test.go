@@ -16,8 +16,8 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 func contextWithCancel(t *testing.T) (context.Context, context.CancelFunc) {

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // badRequest is a request and the error it must get.

@@ -16,8 +16,8 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // minBadInputs is the minimum number of cases.

@@ -18,8 +18,8 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // long selects the form of the cluster tests that runs before a release: more load, for

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // prompts are the prompts that are stored once, on every rank of an instance, and never

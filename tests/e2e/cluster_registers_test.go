@@ -12,8 +12,8 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // register is a prompt that serves as a register in the linearizability check; see history_test.go. Its value is the

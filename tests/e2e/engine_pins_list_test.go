@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/httpapi"
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/registry"
 )

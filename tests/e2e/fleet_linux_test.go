@@ -21,9 +21,9 @@ import (
 
 	"github.com/pebbe/zmq4"
 
+	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
 var (

@@ -11,8 +11,8 @@ import (
 	"github.com/hashicorp/raft"
 	wal "github.com/hashicorp/raft-wal"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
 	"github.com/kvctrl/kvctrl/registry"
@@ -108,7 +108,7 @@ func (l *offlineLog) replay(t *testing.T, to uint64, useSnapshot bool, batch fun
 func (l *offlineLog) replayWhole(t *testing.T, to uint64, useSnapshot bool, batch func() int) *fsm.FSM {
 	t.Helper()
 	machine := fsm.New(fsm.Options{
-		Planes:  []fsm.Plane{coordinator.Plane{Directory: &directory.Directory{}}},
+		Planes:  []fsm.Plane{mpfsm.Plane{Directory: &directory.Directory{}}},
 		OnFatal: func(err error) { t.Errorf("replay of %s: %v", l.dir, err) },
 	})
 	next := uint64(1)

@@ -14,7 +14,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/internal/l2/diskscan"
+	"github.com/kvctrl/kvctrl/coordinator/storage/diskscan"
 )
 
 // startNativeDisk starts the HTTP port of an MP server with an fs_native adapter on a real directory. That adapter

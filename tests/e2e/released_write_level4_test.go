@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // level4Writer adds to a release's data what format level 4 introduced: pins with IDs, replicated jobs, event gaps

@@ -3,8 +3,8 @@ package e2e
 import (
 	"net/http"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // writeLevel8 adds to a release's data what format level 8 introduced: warnings, the chunks that a clear has left,

@@ -11,10 +11,10 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/testutil"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // slowEngine is a mock on libzmq that can copy and clear. As in LMCache, one loop executes its commands and sends its

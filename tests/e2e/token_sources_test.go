@@ -15,7 +15,7 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/routers/kvevents"
+	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 )
 
 // An MP server holds chunks whose store events had no token IDs, as after a prefetch or in engine_driven mode. Its

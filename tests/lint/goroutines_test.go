@@ -11,10 +11,10 @@ import (
 var (
 	guardedDirs   = []string{"coordinator/", "routers/", "internal/replication/"}
 	unguardedDirs = []string{
-		"coordinator/internal/prefixstore/", "coordinator/outbox/", "coordinator/plane/", // These own damageable state.
-		"coordinator/internal/plan/",       // Its driver guards each planner.
-		"coordinator/relay/",               // It runs in the agent.
-		"coordinator/internal/simulation/", // It must fail on any panic.
+		"coordinator/prefixstore/", "coordinator/outbox/", "coordinator/", // These own damageable state.
+		"coordinator/plan/",        // Its driver guards each planner.
+		"coordinator/agent/relay/", // It runs in the agent.
+		"coordinator/simulation/",  // It must fail on any panic.
 	}
 )
 

@@ -4,8 +4,8 @@ import (
 	"context"
 	"encoding/binary"
 
+	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
-	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
 // feed tells the routers what the caches hold.

@@ -16,9 +16,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
 const (

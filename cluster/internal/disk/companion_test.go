@@ -13,11 +13,11 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/osutil/companion"
+	"github.com/kvctrl/kvctrl/fsm/companion"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -38,7 +38,7 @@ func openTokenReplica(t *testing.T, path string) tokenReplica {
 	store := r.directory.Prefixes()
 	t.Cleanup(func() { must(t, store.Close()) })
 	must(t, store.Recover(dir.File(SnapshotDir)))
-	r.FSM = fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: r.directory}},
+	r.FSM = fsm.New(fsm.Options{Planes: []fsm.Plane{mpfsm.Plane{Directory: r.directory}},
 		Registry: registry.Options{Shards: 1}})
 	var err error
 	r.snapshots, err = dir.OpenSnapshots(0, nil, store, hclog.NewNullLogger())

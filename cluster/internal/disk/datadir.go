@@ -30,7 +30,7 @@ import (
 //	snapshots/ raft's snapshots
 //	committed  the newest entry known to be committed (committed.go)
 //	restored   the state is a backup's, and no leader has marked it as such yet (prepare.go)
-//	erased     the last erasure that a purge has requested and the replica has done (coordinator/internal/erasure)
+//	erased     the last erasure that a purge has requested and the replica has done (coordinator/erasure)
 //	peers.json the remaining members, written by an operator (peers.go)
 //
 // and what package cluster keeps there by itself:

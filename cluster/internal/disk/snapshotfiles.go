@@ -16,7 +16,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/osutil/companion"
+	"github.com/kvctrl/kvctrl/fsm/companion"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 

@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 )
 
 const (

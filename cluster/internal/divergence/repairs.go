@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 )
 
 // This file tracks the steps of a repair.

@@ -1,6 +1,6 @@
 package problem
 
-import "github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+import "github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 
 // The problems of in-process engines.
 var (

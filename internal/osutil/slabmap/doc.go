@@ -4,5 +4,5 @@
 // own size again before a collection starts. A Map keeps its records in pages without pointers, and the pages of a
 // large Map lie outside the Go heap. Each record has a 32-bit ID, by which other records can refer to it.
 //
-// Callers: coordinator/internal/prefixstore, coordinator/feed, routers/publish/tree.
+// Callers: coordinator/prefixstore, coordinator/feed, internal/routers/publish/tree.
 package slabmap

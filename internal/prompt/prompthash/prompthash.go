@@ -6,7 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // HeadTokens is the smallest chunk size in LMCache's examples. Prompts that differ within it share no chunk.

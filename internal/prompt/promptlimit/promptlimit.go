@@ -1,6 +1,6 @@
 // Package promptlimit defines how many tokens the prompt of one request may have.
 //
-// Callers: the request parsers in httpapi, routers/query and coordinator/wire.
+// Callers: the request parsers in httpapi, httpapi/query and coordinator/wire.
 package promptlimit
 
 import "fmt"

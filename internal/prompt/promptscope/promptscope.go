@@ -2,7 +2,7 @@
 // digest of a request's scope into the first tokens that LMCache hashes. Hashes are chained, so all of the request's
 // keys change.
 //
-// Engines store these keys, so the results must not change. lmcache/DESIGN.md specifies them, and
+// Engines store these keys, so the results must not change. internal/lmcache/DESIGN.md specifies them, and
 // testdata/scopes.json has the vectors that this package shares with the plugin.
 package promptscope
 

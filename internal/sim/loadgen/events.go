@@ -15,8 +15,8 @@ import (
 	zmq "github.com/pebbe/zmq4"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // Events generates a load of admits and evicts.

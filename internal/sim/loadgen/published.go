@@ -8,7 +8,7 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
-	"github.com/kvctrl/kvctrl/routers/kvevents"
+	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 )
 
 // blockSize is the number of tokens per block in a router's index.

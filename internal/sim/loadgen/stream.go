@@ -1,6 +1,6 @@
 package loadgen
 
-import "github.com/kvctrl/kvctrl/lmcache"
+import "github.com/kvctrl/kvctrl/internal/lmcache"
 
 // location is where the simulated workers hold their chunks.
 const location = "LocalCPUBackend"

@@ -3,7 +3,7 @@ package loadgen
 import (
 	"testing"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // TestStream checks that sequence numbers have no gaps, that no chunk is evicted before it is admitted, and that the

@@ -7,9 +7,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // Command is a command that the worker has received.

@@ -4,8 +4,8 @@ import (
 	"math"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
 // pinSet holds the pins on a chunk, by the last key of the pinned prompt.

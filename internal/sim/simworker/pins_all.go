@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
 // listPins responds with one page of a location's pins.

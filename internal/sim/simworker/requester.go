@@ -10,7 +10,7 @@ import (
 
 	zmq "github.com/pebbe/zmq4"
 
-	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 var errEnded = errors.New("the worker has ended")

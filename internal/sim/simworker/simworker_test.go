@@ -13,10 +13,10 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/ingest"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
-	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

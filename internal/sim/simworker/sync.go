@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // beginSync starts a full sync, unless one is running or has ended since the heartbeat was sent. The controller repeats

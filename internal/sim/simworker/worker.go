@@ -17,9 +17,9 @@ import (
 	zmq "github.com/pebbe/zmq4"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/lmcache"
 )
 
 // maxCommand is the size in bytes of the largest command.

@@ -1,6 +1,6 @@
 // Package hitrate defines how cache hit rates are counted and reported.
 //
-// Callers: coordinator/internal/hitrate produces the reports, and the REST servers and the CLI show them.
+// Callers: coordinator/hitrate produces the reports, and the REST servers and the CLI show them.
 package hitrate
 
 import (

@@ -16,23 +16,23 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvctrl/kvctrl/backup"
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/health/routehealth"
+	"github.com/kvctrl/kvctrl/httpapi/routehealth"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/podmap"
-	"github.com/kvctrl/kvctrl/routers/query"
 )
 
 // MaxShutdownTime is the longest time that a graceful shutdown takes.
@@ -58,7 +58,7 @@ type process struct {
 	panics      *panics.Guard
 	planes      replica.Planes // lets each REST server report on both planes
 
-	coordinator *plane.Plane
+	coordinator *coordinator.Plane
 
 	// Components that serve routers.
 	query   *query.Endpoint        // handles POST /query
@@ -96,7 +96,7 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 	p.directory.OnLeftOut = unindexedChunkLogger(log)
 	p.state = fsm.New(fsm.Options{
 		Registry: registry.Options{SyncThreshold: c.SyncThreshold},
-		Planes:   []fsm.Plane{coordinator.Plane{Directory: p.directory}},
+		Planes:   []fsm.Plane{mpfsm.Plane{Directory: p.directory}},
 		Logger:   log.Named("fsm"),
 		OnFatal:  fail,
 	})

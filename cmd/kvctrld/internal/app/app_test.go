@@ -11,7 +11,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/coordinator/plane"
+	"github.com/kvctrl/kvctrl/coordinator"
 )
 
 // TestSpareProcessors tests that a replica raises GOMAXPROCS only if it serves MP servers and nothing else has set it.
@@ -71,7 +71,7 @@ func TestAdvertisedURL(t *testing.T) {
 func TestServe_APIKeys(t *testing.T) {
 	for addr, wantAuth := range map[string]bool{"": false, "127.0.0.1:9300": true} {
 		p := process{
-			Config: Config{Coordinator: plane.Coordinator{Addr: addr, Keys: []string{"k"}}},
+			Config: Config{Coordinator: coordinator.Coordinator{Addr: addr, Keys: []string{"k"}}},
 			log:    hclog.NewNullLogger(),
 		}
 		err := p.addAccess()
@@ -95,7 +95,7 @@ func TestMaxConns(t *testing.T) {
 	if err := syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 1024, Max: before.Max}); err != nil {
 		t.Fatal(err)
 	}
-	coordinator := plane.Coordinator{Addr: "0.0.0.0:9300"}
+	coordinator := coordinator.Coordinator{Addr: "0.0.0.0:9300"}
 	for _, tt := range []struct {
 		what string
 		c    Config

@@ -17,7 +17,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/netutil/pemfile"
-	"github.com/kvctrl/kvctrl/routers/publish"
+	"github.com/kvctrl/kvctrl/internal/routers/publish"
 )
 
 // Check validates a configuration and the files that it names. It creates the same components as Run, but binds no

@@ -7,7 +7,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
@@ -25,7 +25,7 @@ type Config struct {
 	HealthCheckInterval time.Duration // workers never expire if <= 0
 	WorkerTimeout       time.Duration
 
-	Coordinator plane.Coordinator
+	Coordinator coordinator.Coordinator
 	Routers     Routers
 	Access      Access
 	Backup      Backup

@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/kvctrl/kvctrl/backup"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 )
 
 const (

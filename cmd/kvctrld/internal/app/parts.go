@@ -16,26 +16,26 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/backup"
+	"github.com/kvctrl/kvctrl/cluster/backup"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/httpapi/query"
+	"github.com/kvctrl/kvctrl/httpapi/routehealth"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
-	"github.com/kvctrl/kvctrl/internal/health/routehealth"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
+	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/routers/engines"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
+	"github.com/kvctrl/kvctrl/internal/routers/publish"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/registry"
-	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/engines"
-	"github.com/kvctrl/kvctrl/routers/podmap"
-	"github.com/kvctrl/kvctrl/routers/publish"
-	"github.com/kvctrl/kvctrl/routers/query"
 )
 
 // This file creates the components of a replica other than the Raft node, in the order in which Run adds them.
@@ -329,7 +329,7 @@ func zmqPorts(ports []int) []int {
 }
 
 // NewDirectory returns a directory whose large tables are outside of Go's heap.
-func NewDirectory(c plane.Coordinator) *directory.Directory {
+func NewDirectory(c coordinator.Coordinator) *directory.Directory {
 	table := func() chunks.Options { return chunks.Options{Memory: hugemem.NewFineGrained()} }
 	return &directory.Directory{Blend: c.Blend, BlendSize: int(c.ChunkSize), Table: table}
 }
@@ -348,7 +348,7 @@ func unindexedChunkLogger(log hclog.Logger) func(*chunks.Family, string) {
 // newCoordinatorPlane creates the coordinator plane. It must precede every component that reads token IDs.
 func (p *process) newCoordinatorPlane() (err error) {
 	isOther := func(url string) bool { return url != p.AdvertiseURL }
-	p.coordinator, err = plane.New(plane.Options{
+	p.coordinator, err = coordinator.New(coordinator.Options{
 		Coordinator: p.Coordinator, Node: p.node, State: p.state, Directory: p.directory, DataDir: p.DataDir,
 		HasPeers: slices.ContainsFunc(p.Join, isOther), Panics: p.panics, Logger: p.log,
 	})

@@ -3,7 +3,7 @@ package app
 import (
 	"time"
 
-	"github.com/kvctrl/kvctrl/backup"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/backup"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"

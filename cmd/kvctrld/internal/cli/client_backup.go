@@ -9,7 +9,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/kvctrl/kvctrl/backup"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 )
 
 // This file has the backup command.

@@ -12,12 +12,12 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/spf13/cobra"
 
-	"github.com/kvctrl/kvctrl/backup"
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
+	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
@@ -110,9 +110,9 @@ type offlineState struct {
 // newOfflineState returns an empty offlineState. It discards the content of the prefix store, which is outside the
 // digest and can exceed the memory. The state must therefore never be written to a snapshot.
 func newOfflineState() offlineState {
-	dir := app.NewDirectory(plane.Coordinator{})
+	dir := app.NewDirectory(coordinator.Coordinator{})
 	dir.OpenPrefixStore(directory.PrefixStoreOptions{Discard: true})
-	state := fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: dir}}})
+	state := fsm.New(fsm.Options{Planes: []fsm.Plane{mpfsm.Plane{Directory: dir}}})
 	dir.Level = func() int { return state.Registry().Level() } // The effect of some entries depends on the level.
 	return offlineState{FSM: state, directory: dir}
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/api"
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
 func TestHealth_FailsForAnUnknownEngine(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 	"net/url"
 	"os"
 
-	"github.com/kvctrl/kvctrl/backup"
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/backup"
 )
 
 // This file has the restore command.

@@ -12,8 +12,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
-	"github.com/kvctrl/kvctrl/routers/engines"
-	"github.com/kvctrl/kvctrl/routers/podmap"
+	"github.com/kvctrl/kvctrl/internal/routers/engines"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 )
 
 // otherProgramsFlags are the flags of other programs that the manual mentions, separated by white space.

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/l2/l2type"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2type"
 )
 
 const adaptersIntroduction = `# Supported storage

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/encoding/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/testutil"

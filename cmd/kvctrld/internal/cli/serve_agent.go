@@ -12,9 +12,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/agent"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+	"github.com/kvctrl/kvctrl/coordinator/agent"
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 

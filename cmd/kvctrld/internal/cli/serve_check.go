@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 )
 
 // This file has the check-config command.

@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
@@ -76,7 +76,7 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 	defer redirecting.Close()
 	for wantKey, c := range map[string]replicaConfig{
 		"of the environment": {},
-		"first":              {Config: app.Config{Coordinator: plane.Coordinator{Keys: []string{"first", "second"}}}},
+		"first":              {Config: app.Config{Coordinator: coordinator.Coordinator{Keys: []string{"first", "second"}}}},
 	} {
 		headers = nil
 		if _, err := c.discover(context.Background(), redirecting.URL); err != nil || len(headers) != 2 {

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/systemd"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/coordinator/relay"
+	"github.com/kvctrl/kvctrl/coordinator/agent/relay"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
-	"github.com/kvctrl/kvctrl/internal/l2/l2type"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2type"
 )
 
 // minPlainL2Limit is the smallest --l2-limit without a unit. A smaller number was probably meant in gigabytes, like
@@ -56,7 +56,7 @@ func maxIdleSetting(target *time.Duration) *Option {
 }
 
 // loadL2Policy completes a policy with the values of --l2-limit, and stores it in mp.
-func loadL2Policy(s *loadState, mp *plane.Coordinator, policy l2policy.Policy, limits []string) {
+func loadL2Policy(s *loadState, mp *coordinator.Coordinator, policy l2policy.Policy, limits []string) {
 	for _, text := range rejoinL2Limits(limits) {
 		selector, limit, err := parseL2Limit(text)
 		if earlier, repeated := policy.Limits[selector]; err == nil && repeated && earlier != limit {

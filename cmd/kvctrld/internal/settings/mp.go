@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/plane"
+	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/internal/l2/l2policy"
 )
 
 // This file has the settings for MP servers. Both kvctrld serve and kvctrld coordinator accept them.
@@ -47,7 +47,7 @@ func mpSettings(c *Config) Group {
 		algorithm          string
 		extraConfig        string
 		transport, brokers string
-		kafka              plane.Kafka
+		kafka              coordinator.Kafka
 		limits             []string
 		policy             l2policy.Policy
 
@@ -275,7 +275,7 @@ func seededHashAlgorithm(name string, env map[string]string) string {
 
 // applyExtraConfig disables the features that the JSON value of --extra-config lists. It returns one error for each
 // part of the value that kvctrl does not support.
-func applyExtraConfig(mp *plane.Coordinator, text string) []error {
+func applyExtraConfig(mp *coordinator.Coordinator, text string) []error {
 	var extra map[string]any
 	if text != "" && json.Unmarshal([]byte(text), &extra) != nil {
 		return []error{fmt.Errorf("extra-config is %q, want a JSON object", text)}
@@ -301,7 +301,7 @@ func applyExtraConfig(mp *plane.Coordinator, text string) []error {
 }
 
 // loadAPIKeys sets mp.Keys from the key files and the environment.
-func loadAPIKeys(s *loadState, mp *plane.Coordinator, files []string) {
+func loadAPIKeys(s *loadState, mp *coordinator.Coordinator, files []string) {
 	keys, err := APIKeys(files, s.environ)
 	switch {
 	case err == nil:

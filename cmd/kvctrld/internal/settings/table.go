@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
-	"github.com/kvctrl/kvctrl/internal/replication/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -1,0 +1,65 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/coordinator/plan"
+)
+
+// Failure classifies a failed request to an MP server.
+type Failure = plan.Failure
+
+const (
+	// Unreachable means that the request was not sent.
+	Unreachable = plan.Unreachable
+	// NoAnswer means that no response arrived. The server may have executed the request, or may still do so.
+	NoAnswer = plan.NoAnswer
+	// Refused means that the server responded that it did not execute the request, or only part of it.
+	Refused = plan.Refused
+	// BadAnswer means that the response was invalid.
+	BadAnswer = plan.BadAnswer
+)
+
+// Error is a failed request to an MP server.
+type Error struct {
+	// Failure tells whether the server may have executed the request.
+	Failure
+	Why string // the error message
+}
+
+// Error returns the error message, e.Why.
+func (e *Error) Error() string { return e.Why }
+
+// errorf returns an *Error of the given class with a message formatted as by fmt.Sprintf.
+func errorf(failure Failure, format string, args ...any) *Error {
+	return &Error{Failure: failure, Why: fmt.Sprintf(format, args...)}
+}
+
+// Refuses reports whether err is a server's rejection of a request, and its message contains substring.
+func Refuses(err error, substring string) bool {
+	requestErr, ok := errors.AsType[*Error](err)
+	return ok && requestErr.Failure == Refused && strings.Contains(requestErr.Why, substring)
+}
+
+// transportError converts the error of a request that got no complete response into an *Error. A failure to connect
+// is Unreachable, because nothing was sent. Every other failure is NoAnswer. ctx is the request's context.
+func transportError(ctx context.Context, err error) error {
+	if urlErr, ok := errors.AsType[*url.Error](err); ok {
+		err = urlErr.Err // The caller already knows the URL.
+	}
+	opErr, isOpErr := errors.AsType[*net.OpError](err)
+	switch {
+	case isOpErr && opErr.Op == "dial":
+		return errorf(Unreachable, "no connection, so nothing was sent: %v", err)
+	case errors.Is(ctx.Err(), context.Canceled):
+		return errorf(NoAnswer, "the request was cancelled before the response; the server may still execute it")
+	case errors.Is(err, context.DeadlineExceeded):
+		return errorf(NoAnswer, "the request timed out; the server may still execute it")
+	}
+	return errorf(NoAnswer, "no response: %v; the server may have executed the request", err)
+}

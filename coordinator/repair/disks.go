@@ -1,0 +1,71 @@
+package repair
+
+import (
+	"context"
+	"maps"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/storage/disks"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
+)
+
+// pathLister asks an MP server for the directories of its disks. *servers.Client implements it. If Options.Servers does
+// not, disks are not tracked.
+type pathLister interface {
+	DiskPaths(ctx context.Context, server directory.Server) (map[string][]string, error)
+}
+
+var _ pathLister = (*servers.Client)(nil)
+
+// trackDisks runs a disks.Tracker until ctx ends.
+func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
+	tracker := disks.NewTracker(h.opts.Directory, h.opts.Logger)
+	for backoff.Sleep(ctx, disks.Interval) {
+		entries, ask := tracker.Step(time.Now(), clustertime.Of(h.opts.Log).Now())
+		for _, entry := range entries {
+			if _, err := h.commit(ctx, entry); err != nil && ctx.Err() == nil {
+				h.warnings.Log(h.opts.Logger.Warn, "disks", "cannot record the stores of MP servers; will retry",
+					"error", err)
+			}
+		}
+		paths := make([]map[string][]string, len(ask))
+		errs := make([]error, len(ask))
+		var requests panics.Group
+		for i, server := range ask {
+			requests.Go(func() { paths[i], errs[i] = h.locateAdapters(ctx, lister, server) })
+		}
+		requests.Wait()
+		for i, server := range ask {
+			tracker.Answered(time.Now(), server, paths[i], errs[i])
+		}
+	}
+}
+
+// locateAdapters returns the location of each of a server's L2 adapters, by type. It is empty if the adapter has none.
+func (h *Healer) locateAdapters(ctx context.Context, lister pathLister,
+	server directory.Server) (map[string][]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	defer cancel()
+	reported, err := lister.DiskPaths(ctx, server)
+	if err != nil {
+		return nil, err
+	}
+	types, err := h.opts.Servers.Adapters(ctx, server)
+	if err != nil && !servers.Refuses(err, "") { // Older servers do not have this endpoint.
+		return nil, err
+	}
+	locations := map[string][]string{}
+	counts := map[string]int{}
+	maps.Copy(locations, reported)
+	for _, adapterType := range types {
+		counts[adapterType]++
+		if counts[adapterType] > len(locations[adapterType]) {
+			locations[adapterType] = append(locations[adapterType], "")
+		}
+	}
+	return locations, nil
+}
