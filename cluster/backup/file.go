@@ -3,12 +3,12 @@ package backup
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
@@ -65,27 +65,12 @@ func save(path string, src io.Reader, reserve int64) (c Contents, err error) {
 	if err != nil {
 		return c, err
 	}
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, f.Close(), os.Remove(f.Name()))
-		}
-	}()
 	if c, err = Copy(&diskspace.Guard{Writer: f, Path: dir, Reserve: reserve}, src); err != nil {
+		return c, errors.Join(err, atomicfile.Discard(f))
+	}
+	if err := atomicfile.Commit(f, path); err != nil {
 		return c, err
 	}
-	if err := f.Sync(); err != nil {
-		return c, err
-	}
-	if err := os.Rename(f.Name(), path); err != nil {
-		return c, err
-	}
-	if err := f.Close(); err != nil {
-		return c, fmt.Errorf("%s: %w", path, err)
-	}
-	d, err := os.Open(dir)
-	if err != nil {
-		return c, nil // The backup is complete, and the kernel will write the directory entry.
-	}
-	_ = d.Sync() // Some file systems cannot sync a directory.
-	return c, d.Close()
+	_ = atomicfile.SyncDir(dir) // Some file systems cannot sync a directory, and the backup is complete.
+	return c, nil
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm/companion"
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 )
 
 // A checkpoint lists every stored chunk with the place of its token IDs in the file. It holds the token IDs itself only
@@ -86,7 +87,7 @@ func (s *Store) Prune() {
 	for _, c := range known {
 		// In this order, the checks cannot both miss a directory that is being renamed.
 		if isMissing(c.snapshot+companion.UnfinishedSuffix) && isMissing(c.snapshot) &&
-			companion.SyncDir(filepath.Dir(c.snapshot)) == nil {
+			atomicfile.SyncDir(filepath.Dir(c.snapshot)) == nil {
 			s.mu.Lock()
 			c.deleted = true
 			s.dropUnusedCheckpoints()

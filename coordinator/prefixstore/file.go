@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/fsm/companion"
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
@@ -347,5 +347,5 @@ func (s *Store) syncFile() error {
 			"is restarted: %w", err)
 		return s.file.syncErr
 	}
-	return companion.SyncDir(filepath.Dir(s.opts.Path))
+	return atomicfile.SyncDir(filepath.Dir(s.opts.Path))
 }

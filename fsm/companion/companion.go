@@ -9,7 +9,6 @@ package companion
 
 import (
 	"io"
-	"os"
 )
 
 const (
@@ -65,14 +64,4 @@ type State interface {
 type Loader interface {
 	// LoadCompanion runs concurrently with Add, and returns before Finish is called.
 	LoadCompanion(snapshot string) error
-}
-
-// SyncDir makes the creation and removal of a directory's entries durable.
-func SyncDir(path string) error {
-	dir, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	return dir.Sync()
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/google/uuid"
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -155,19 +156,10 @@ func (d *Dir) Read(name string) (string, error) {
 // Write replaces a small file atomically: after a crash, either the old or the new one is
 // there.
 func (d *Dir) Write(name, text string) error {
-	tmp := d.File(name + ".new")
-	f, err := os.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err == nil {
-		_, err = f.WriteString(text + "\n")
-		err = errors.Join(err, f.Sync(), f.Close())
-		if err == nil {
-			err = os.Rename(tmp, d.File(name))
-		}
-		if err != nil {
-			err = errors.Join(err, os.Remove(tmp))
-		}
+	if err := atomicfile.Write(d.File(name), []byte(text+"\n")); err != nil {
+		return DirError(d.Path, "cannot write %s: %w", name, err)
 	}
-	return d.syncChange(err, "cannot write %s", name)
+	return nil
 }
 
 // Remove deletes a small file. It is no error if the file does not exist.
@@ -183,20 +175,12 @@ func (d *Dir) Remove(name string) error {
 // the change for an error message.
 func (d *Dir) syncChange(err error, failure, name string) error {
 	if err == nil {
-		err = syncDir(d.Path)
+		err = atomicfile.SyncDir(d.Path)
 	}
 	if err != nil {
 		return DirError(d.Path, failure+": %w", name, err)
 	}
 	return nil
-}
-
-func syncDir(dir string) error {
-	f, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(f.Sync(), f.Close())
 }
 
 // checkVersion refuses a directory written by a newer program, and one that is not a data
@@ -239,7 +223,7 @@ func (d *Dir) mustBeEmpty(hint string) error {
 	}
 	for _, e := range entries {
 		switch e.Name() {
-		case dirlock.FileName, VersionFile + ".new", "lost+found": // a new file system contains lost+found
+		case dirlock.FileName, VersionFile + atomicfile.TempSuffix, "lost+found": // A new file system has lost+found.
 		default:
 			return DirError(d.Path, "contains %q%s", e.Name(), hint)
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 	"github.com/kvctrl/kvctrl/registry"
@@ -108,7 +109,7 @@ func (d NewDir) writeSnapshot(from io.Reader) error {
 	if err := sink.Close(); err != nil {
 		return err
 	}
-	return syncDir(filepath.Join(d.Path, SnapshotDir))
+	return atomicfile.SyncDir(filepath.Join(d.Path, SnapshotDir))
 }
 
 // isUnusedRestore reports whether Prepare has created the directory, and no replica has run on it yet.
@@ -133,7 +134,7 @@ func (d *Dir) renameOnlyMember(generated, nodeID string) error {
 		if err := d.Write(name, strings.ReplaceAll(meta, generated, nodeID)); err != nil {
 			return err
 		}
-		if err := syncDir(filepath.Dir(d.File(name))); err != nil {
+		if err := atomicfile.SyncDir(filepath.Dir(d.File(name))); err != nil {
 			return DirError(d.Path, "%w", err)
 		}
 	}

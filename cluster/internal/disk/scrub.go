@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/boltcheck"
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
 )
 
@@ -168,7 +169,8 @@ func copyWAL(from *walStore, path string) (err error) {
 
 // switchToCopy closes the log at path, and continues with its complete copy.
 func (s *walStore) switchToCopy(path string) error {
-	if err := errors.Join(s.Close(), syncDir(path+newWALSuffix), syncDir(filepath.Dir(path))); err != nil {
+	err := errors.Join(s.Close(), atomicfile.SyncDir(path+newWALSuffix), atomicfile.SyncDir(filepath.Dir(path)))
+	if err != nil {
 		return err
 	}
 	if err := os.Rename(path, path+oldWALSuffix); err != nil {
@@ -196,7 +198,7 @@ func promoteWALCopy(path string) error {
 	if err := os.Rename(path+newWALSuffix, path); err != nil {
 		return err
 	}
-	return syncDir(filepath.Dir(path))
+	return atomicfile.SyncDir(filepath.Dir(path))
 }
 
 // settleWAL completes or undoes a rewrite of the raft-wal log at path, and deletes what the rewrite has left behind.
@@ -204,5 +206,6 @@ func settleWAL(path string) error {
 	if err := promoteWALCopy(path); err != nil {
 		return err
 	}
-	return errors.Join(os.RemoveAll(path+oldWALSuffix), os.RemoveAll(path+newWALSuffix), syncDir(filepath.Dir(path)))
+	return errors.Join(os.RemoveAll(path+oldWALSuffix), os.RemoveAll(path+newWALSuffix),
+		atomicfile.SyncDir(filepath.Dir(path)))
 }

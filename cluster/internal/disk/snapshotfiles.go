@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/companion"
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
@@ -116,7 +117,7 @@ func (s *snapshotFiles) DeleteFunc(del func(id string) bool) error {
 		}
 	}
 	s.prune()
-	return errors.Join(err, syncDir(s.dir))
+	return errors.Join(err, atomicfile.SyncDir(s.dir))
 }
 
 // snapshotID matches the name of a complete snapshot: its term, its index and a timestamp.
@@ -269,7 +270,7 @@ func (s companionSink) WriteCompanion(write companion.Writer) error {
 	buffered := bufio.NewWriterSize(s.files.guard(file), 256<<10)
 	err = write(s.dir, buffered)
 	if err == nil {
-		err = errors.Join(buffered.Flush(), file.Sync(), syncDir(unfinished))
+		err = errors.Join(buffered.Flush(), file.Sync(), atomicfile.SyncDir(unfinished))
 	}
 	return errors.Join(err, file.Close())
 }

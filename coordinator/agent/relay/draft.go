@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
@@ -93,13 +94,10 @@ func (s *spool) createPartial(reserve int64) (*os.File, error) {
 
 // commit closes a partial file, and makes it the durable entry at path.
 func (s *spool) commit(f *os.File, path string) error {
-	if err := errors.Join(f.Sync(), f.Close()); err != nil {
+	if err := atomicfile.Commit(f, path); err != nil {
 		return err
 	}
-	if err := os.Rename(f.Name(), path); err != nil {
-		return err
-	}
-	err := syncDir(s.dir)
+	err := atomicfile.SyncDir(s.dir)
 	if err != nil {
 		os.Remove(path) // If this fails, the body is delivered again after a restart.
 	}
@@ -112,9 +110,8 @@ func (s *spool) persist(entry spoolEntry) error {
 	if err != nil {
 		return err
 	}
-	defer os.Remove(f.Name())
 	if _, err := f.Write(entry.memory.body); err != nil {
-		return errors.Join(err, f.Close())
+		return errors.Join(err, atomicfile.Discard(f))
 	}
 	return s.commit(f, entry.path(s.dir))
 }

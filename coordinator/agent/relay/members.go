@@ -21,6 +21,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster/memberlist"
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -232,12 +233,9 @@ func (w *memberWatcher) fetch(ctx context.Context, replica *url.URL) (view membe
 
 // save replaces the file atomically.
 func (w *memberWatcher) save() error {
-	f, err := os.OpenFile(w.path+partialSuffix, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+	text, err := json.Marshal(w.known)
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(json.NewEncoder(f).Encode(w.known), f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), w.path)
+	return atomicfile.Write(w.path, text)
 }

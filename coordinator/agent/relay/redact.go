@@ -10,6 +10,7 @@ import (
 	"github.com/klauspost/compress/gzip"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 )
 
 // Dead letters stay until newer ones displace them, and a purge cannot reach them. They are therefore stored without
@@ -82,12 +83,12 @@ func (s *spool) writeDeadLetter(entry spoolEntry, dir string) (path string, err 
 			_ = copyWithoutTokenIDs(out, bufio.NewReader(in)) // Flush repeats a write error.
 		}
 	}
-	path = spoolEntry{seq: entry.seq, isGzip: true}.path(s.deadLetterDir)
-	if err = errors.Join(out.Flush(), zipped.Close(), to.Sync(), to.Close()); err == nil {
-		err = os.Rename(to.Name(), path)
+	if err := errors.Join(out.Flush(), zipped.Close()); err != nil {
+		return "", errors.Join(err, atomicfile.Discard(to))
 	}
-	if err != nil {
-		return "", errors.Join(err, os.Remove(to.Name()))
+	path = spoolEntry{seq: entry.seq, isGzip: true}.path(s.deadLetterDir)
+	if err := atomicfile.Commit(to, path); err != nil {
+		return "", err
 	}
 	return path, nil
 }

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
@@ -99,7 +100,7 @@ func openSpool(dataDir string, maxBytes int64) (*spool, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := syncDir(dataDir); err != nil && !isDiskFull(err) {
+	if err := atomicfile.SyncDir(dataDir); err != nil && !isDiskFull(err) {
 		return nil, err
 	}
 	for _, entry := range s.waiting {
@@ -210,15 +211,6 @@ func (s *spool) flush() (failed int, lastErr error) {
 		}
 	}
 	return failed, lastErr
-}
-
-// syncDir flushes a directory to disk, which makes new and renamed files durable.
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
 }
 
 // reserve adds n to the bytes in use, and reports whether the total is within the limit. The bytes are added even
