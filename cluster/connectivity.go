@@ -8,8 +8,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/partition"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // Connectivity describes a replica's connection to the leader of its cluster.
@@ -96,7 +96,7 @@ func (p peerProber) ProbePeers(ctx context.Context) (peers []partition.Peer, quo
 			others = append(others, member)
 		}
 	}
-	peers = members.MapConcurrently(others, func(member raft.Server) partition.Peer {
+	peers = parallel.Map(others, func(member raft.Server) partition.Peer {
 		return partition.Peer{
 			ID:     string(member.ID),
 			Addr:   p.membership.Address(member),

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // ErrTransferStuck is passed to OnFatal when a leadership transfer does not end and the
@@ -134,7 +135,7 @@ func (n *Node) chooseSuccessor(ctx context.Context, id string) (raft.Server, err
 	}
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()
-	errs := members.MapConcurrently(others, func(s raft.Server) error {
+	errs := parallel.Map(others, func(s raft.Server) error {
 		err := n.membership.Ping(asking, s)
 		if err == nil {
 			time.AfterFunc(n.timeout/10, cancel)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -89,7 +90,7 @@ func (e *Executor) checkDueCaches(ctx context.Context, previous map[process]cach
 	ctx, cancel := context.WithTimeout(ctx, cacheCheckTimeout)
 	defer cancel()
 	check := func(w registry.WorkerInfo) bool { return e.checkCache(ctx, w, states[processOf(w)].started) }
-	for i, started := range mapConcurrently(due, check) {
+	for i, started := range parallel.Map(due, check) {
 		states[processOf(due[i])] = cacheState{started: started, checked: now}
 	}
 	return states

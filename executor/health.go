@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -52,7 +53,7 @@ func (e *Executor) Health(ctx context.Context, instance string, deadline time.Du
 		code, _ := e.healthOf(ctx, w, "Health")
 		return WorkerHealth{w.WorkerRef, code}
 	}
-	return mapConcurrently(ws, check), nil
+	return parallel.Map(ws, check), nil
 }
 
 // healthOf checks one worker, with a request whose ID starts with idPrefix. message is the worker's text for

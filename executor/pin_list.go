@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -48,7 +49,7 @@ func (e *Executor) Pins(ctx context.Context, instance string, deadline time.Dura
 		err  error
 	}
 	var all []Pin
-	for _, l := range mapConcurrently(tasks, func(t task) (l listing) {
+	for _, l := range parallel.Map(tasks, func(t task) (l listing) {
 		l.pins, l.err = e.pinsOf(ctx, t.source)
 		return l
 	}) {

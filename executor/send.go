@@ -9,21 +9,9 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
-	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 	"github.com/kvctrl/kvctrl/registry"
 )
-
-// mapConcurrently calls do concurrently for all items, and returns the results in input order. do must enforce its own
-// deadline. If it panics, so does mapConcurrently, once all calls have ended.
-func mapConcurrently[T, R any](items []T, do func(T) R) []R {
-	results := make([]R, len(items))
-	var calls panics.Group
-	for i, item := range items {
-		calls.Go(func() { results[i] = do(item) })
-	}
-	calls.Wait()
-	return results
-}
 
 // connect begins to connect to the source's workers, which overlaps with the first commit. The caller must call
 // disconnect.
@@ -49,7 +37,7 @@ func (op *operation) disconnect() {
 
 // sendAll sends each task to its worker, and returns the results in the same order.
 func (op *operation) sendAll(ctx context.Context, tasks []task) []workerResult {
-	return mapConcurrently(tasks, func(t task) workerResult { return op.send(ctx, t) })
+	return parallel.Map(tasks, func(t task) workerResult { return op.send(ctx, t) })
 }
 
 // send sends a task to its worker and waits for the response. ctx ends when leadership is lost.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -33,7 +34,7 @@ func (m *move) sendTransfers(ctx context.Context, tasks []task) []workerResult {
 	for i, t := range tasks {
 		transfers[i].task = t
 	}
-	return mapConcurrently(transfers, func(t rankTransfer) workerResult {
+	return parallel.Map(transfers, func(t rankTransfer) workerResult {
 		if t.hangsOldEngine() {
 			return m.listedResult(t)
 		}

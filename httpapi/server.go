@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -110,9 +111,9 @@ const DefaultDrainTimeout = rest.DefaultDrainTimeout
 const DefaultMaxConns = rest.DefaultMaxConns
 
 func (o Options) withDefaults() Options {
-	rest.SetDefault(&o.Addr, "0.0.0.0:9000")
-	rest.SetDefault(&o.WorkerDeadline, executor.DefaultDeadline)
-	rest.SetDefault(&o.Version, "unknown")
+	o.Addr = cmp.Or(o.Addr, "0.0.0.0:9000")
+	o.WorkerDeadline = cmp.Or(o.WorkerDeadline, executor.DefaultDeadline)
+	o.Version = cmp.Or(o.Version, "unknown")
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()
 	}

@@ -1,6 +1,7 @@
 package rest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -80,16 +81,16 @@ const (
 
 // WithDefaults returns a copy of o in which unset options have their default values.
 func (o Options) WithDefaults() Options {
-	SetDefault(&o.MaxBody, 32<<20)
-	SetDefault(&o.MaxBodies, max(256<<20, 2*o.MaxBody))
-	SetDefault(&o.MaxConns, DefaultMaxConns)
-	SetDefault(&o.ReadWait, 10*time.Second)
-	SetDefault(&o.HeaderTimeout, 10*time.Second)
-	SetDefault(&o.BodyTimeout, 30*time.Second)
-	SetDefault(&o.WriteTimeout, 30*time.Second)
-	SetDefault(&o.IdleTimeout, 120*time.Second)
-	SetDefault(&o.MaxHeaderBytes, 64<<10)
-	SetDefault(&o.DrainTimeout, DefaultDrainTimeout)
+	o.MaxBody = cmp.Or(o.MaxBody, 32<<20)
+	o.MaxBodies = cmp.Or(o.MaxBodies, max(256<<20, 2*o.MaxBody))
+	o.MaxConns = cmp.Or(o.MaxConns, DefaultMaxConns)
+	o.ReadWait = cmp.Or(o.ReadWait, 10*time.Second)
+	o.HeaderTimeout = cmp.Or(o.HeaderTimeout, 10*time.Second)
+	o.BodyTimeout = cmp.Or(o.BodyTimeout, 30*time.Second)
+	o.WriteTimeout = cmp.Or(o.WriteTimeout, 30*time.Second)
+	o.IdleTimeout = cmp.Or(o.IdleTimeout, 120*time.Second)
+	o.MaxHeaderBytes = cmp.Or(o.MaxHeaderBytes, 64<<10)
+	o.DrainTimeout = cmp.Or(o.DrainTimeout, DefaultDrainTimeout)
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()
 	}
@@ -97,14 +98,6 @@ func (o Options) WithDefaults() Options {
 		o.Explain = ProblemOf
 	}
 	return o
-}
-
-// SetDefault sets *field to def if *field is the zero value.
-func SetDefault[T comparable](field *T, def T) {
-	var zero T
-	if *field == zero {
-		*field = def
-	}
 }
 
 // Validate checks the options after WithDefaults. The error lists every problem.

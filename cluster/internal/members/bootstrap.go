@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // Bootstrap: several empty replicas form one cluster, exactly once, by a two-phase commit.
@@ -280,7 +281,7 @@ func (m *Membership) bootstrap(ctx context.Context, set []peer.Identity) error {
 
 // broadcast sends a message to the other replicas of an attempt.
 func (m *Membership) broadcast(ctx context.Context, a *Attempt, path string, message any, timeout time.Duration) error {
-	return errors.Join(MapConcurrently(a.Nodes, func(o peer.Identity) error {
+	return errors.Join(parallel.Map(a.Nodes, func(o peer.Identity) error {
 		if o.NodeID == m.NodeID {
 			return nil
 		}

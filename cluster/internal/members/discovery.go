@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // discovery is the result of querying all addresses of --join. Two addresses may belong to one replica.
@@ -27,7 +28,7 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 	}
 	d := discovery{empty: map[string]Description{}, members: map[string]peer.Identity{}}
 	seen := map[string]peer.Identity{m.NodeID: m.Identity()}
-	for i, a := range MapConcurrently(m.JoinURLs, func(url string) answer {
+	for i, a := range parallel.Map(m.JoinURLs, func(url string) answer {
 		description, err := m.discover(ctx, url)
 		return answer{description, err}
 	}) {

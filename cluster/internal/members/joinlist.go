@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // A member does not need --join to find its cluster, but it still queries the replicas in that list. It does so while
@@ -83,7 +84,7 @@ func (m *Membership) refreshJoinList(ctx context.Context, leaderless bool) {
 			members = append(members, i)
 		}
 	}
-	MapConcurrently(members, func(i peer.Identity) none {
+	parallel.Map(members, func(i peer.Identity) none {
 		known, _ := Find(conf, i.NodeID)
 		m.recordMoved(ctx, known, i.PeerAddr)
 		return none{}

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // pathLeave is the peer route by which a former leader asks its successor to remove it.
@@ -83,7 +84,7 @@ func (m *Membership) checkQuorumWithout(ctx context.Context, conf raft.Configura
 		return nil
 	}
 	var silent []string
-	for i, err := range MapConcurrently(rest, func(o raft.Server) error { return m.Ping(ctx, o) }) {
+	for i, err := range parallel.Map(rest, func(o raft.Server) error { return m.Ping(ctx, o) }) {
 		if err != nil {
 			silent = append(silent, fmt.Sprintf("%q at %s", rest[i].ID, rest[i].Address))
 		}

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -234,16 +233,4 @@ func (m *Membership) Record(id string) registry.Member {
 		}
 	}
 	return registry.Member{}
-}
-
-// MapConcurrently calls f concurrently for each element, and returns the results in input order. f must enforce its own
-// timeout.
-func MapConcurrently[T, R any](all []T, f func(T) R) []R {
-	results := make([]R, len(all))
-	var wg sync.WaitGroup
-	for i, one := range all {
-		wg.Go(func() { results[i] = f(one) })
-	}
-	wg.Wait()
-	return results
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // A non-voter becomes a voter once it has been within promoteLag entries of the leader for promoteAfter, because a
@@ -37,7 +38,7 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 		before := periods
 		now := time.Now()
 		periods = map[raft.Server]catchUp{}
-		for i, caughtUp := range MapConcurrently(learners, func(s raft.Server) bool { return m.caughtUp(ctx, s) }) {
+		for i, caughtUp := range parallel.Map(learners, func(s raft.Server) bool { return m.caughtUp(ctx, s) }) {
 			if !caughtUp {
 				continue
 			}

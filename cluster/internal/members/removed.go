@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 const (
@@ -157,7 +158,7 @@ func (m *Membership) knownPeers() []peer.Target {
 // ContactOthers connects to the other replicas and ignores their responses. The connection makes the leader resume
 // replication immediately instead of after its retry delay of at least 250 ms.
 func (m *Membership) ContactOthers(ctx context.Context) {
-	MapConcurrently(m.knownPeers(), func(to peer.Target) error {
+	parallel.Map(m.knownPeers(), func(to peer.Target) error {
 		_, err := m.Describe(ctx, to)
 		return err
 	})

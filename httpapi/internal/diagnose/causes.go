@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -22,7 +23,7 @@ func (x *explainer) checkShortPrompt() bool {
 		x.Reasons.Add("short_prompt", "No action needed for short prompts: engines store only complete chunks, "+
 			"unless save_unfull_chunk is on (the default before LMCache 0.3.11). If the engines' chunk_size is "+
 			"smaller, set it with --chunk-size, or in --chunk-sizes with --hash auto.",
-			"the prompt has %s, fewer than the chunk size of %d", pluralize(x.Tokens, "token"), smallest)
+			"the prompt has %s, fewer than the chunk size of %d", plural.Count(x.Tokens, "token"), smallest)
 	}
 	return x.Tokens < smallest
 }
@@ -173,7 +174,7 @@ func (x *explainer) checkMissingFirstChunk() bool {
 			"lost (kvctrld instances shows gaps). Lookups will find the prompt after an engine stores it again.",
 			"worker %q/%d holds %s of the prompt in %s (under %s), "+
 				"from chunk %d on, but nothing can be loaded without the first chunk",
-			h.Instance, h.Worker, pluralize(h.Chunks, "chunk"), h.Location, describeProfile(p), h.First+1)
+			h.Instance, h.Worker, plural.Count(h.Chunks, "chunk"), h.Location, describeProfile(p), h.First+1)
 		return true
 	}
 	return false
@@ -211,7 +212,7 @@ func (x *explainer) checkRemovedWorkers() {
 			now = fmt.Sprintf("now holds %d after registering again", w.Keys)
 		}
 		reasons.Add(code, advice, "worker %q/%d "+how+"; it held %s and %s", d.Instance, d.Worker,
-			time.UnixMicro(int64(d.At)).UTC().Format("2006-01-02T15:04:05Z"), pluralize(d.Keys, "chunk"), now)
+			time.UnixMicro(int64(d.At)).UTC().Format("2006-01-02T15:04:05Z"), plural.Count(d.Keys, "chunk"), now)
 	}
 }
 
@@ -258,7 +259,8 @@ func (x *explainer) checkNeverHit() {
 	x.Reasons.Add("unknown_profile", advice,
 		"lookups on this replica have not found any prompt at %s yet (%s): %s, or the engine's hash profile is not "+
 			"among the %s tried",
-		replica.List(names), pluralize(keys, "chunk"), causes, pluralize(x.finder.Stats(x.reg).Candidates, "profile"))
+		replica.List(names), plural.Count(keys, "chunk"), causes,
+		plural.Count(x.finder.Stats(x.reg).Candidates, "profile"))
 }
 
 // addNotStored adds the default explanation: no engine has stored the prompt.
@@ -275,9 +277,9 @@ func (x *explainer) addNotStored() {
 	}
 	what := fmt.Sprintf("no worker has reported the prompt's first chunk: %s, was lost in an engine "+
 		"restart, or was evicted too long ago to be tracked; other prompts take up %s on %s",
-		causes, pluralize(keys, "chunk"), pluralize(workers, "worker"))
+		causes, plural.Count(keys, "chunk"), plural.Count(workers, "worker"))
 	if keys == 0 {
-		what = fmt.Sprintf("nothing is stored at all (%s registered)", pluralize(workers, "worker"))
+		what = fmt.Sprintf("nothing is stored at all (%s registered)", plural.Count(workers, "worker"))
 	}
 	advice := "Compare the tokens with those that the engine received, starting with the first one: chat template, " +
 		"system prompt, leading special tokens and tokenizer all matter. Prompts with images must be looked up by " +

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -120,7 +121,7 @@ func (x *explainer) explainHit() bool {
 	case hit.Chunks >= profile.FullChunks:
 		x.Reasons.Add("tail_missing", "No action needed: since LMCache 0.3.11, engines store only complete chunks.",
 			"the cache lacks only the last %s, fewer than the chunk size of %d",
-			pluralize(x.Tokens-hit.Tokens, "token"), profile.ChunkSize)
+			plural.Count(x.Tokens-hit.Tokens, "token"), profile.ChunkSize)
 	default:
 		x.Reasons.Add("prefix_only", "No action needed if prompts differ from that point on. "+
 			"Otherwise see any reasons below, and check that the engine's cache is large enough.",
@@ -191,12 +192,4 @@ func (x *explainer) hashIsConfirmed() bool {
 // describeProfile formats a hash profile and its chunk size for a message.
 func describeProfile(p *promptkeys.Finding) string {
 	return fmt.Sprintf("%s with chunks of %d", p.Profile, p.ChunkSize)
-}
-
-// pluralize formats a count with its noun, such as "1 chunk" or "2 chunks".
-func pluralize[N int | int64](n N, what string) string {
-	if n == 1 {
-		return "1 " + what
-	}
-	return fmt.Sprintf("%d %ss", n, what)
 }

@@ -1,6 +1,7 @@
 package simserver
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -44,8 +45,8 @@ type Fleet struct {
 
 // NewFleet creates a fleet.
 func NewFleet(o FleetOptions) (*Fleet, error) {
-	def(&o.Servers, 1)
-	def(&o.Name, "mp-")
+	o.Servers = cmp.Or(o.Servers, 1)
+	o.Name = cmp.Or(o.Name, "mp-")
 	if o.Servers < 1 {
 		return nil, fmt.Errorf("simulated fleet: %d MP servers: want at least 1", o.Servers)
 	}

@@ -1,6 +1,7 @@
 package simserver
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -125,32 +126,25 @@ type realTime struct{}
 func (realTime) Now() time.Time                                { return time.Now() }
 func (realTime) For(ctx context.Context, d time.Duration) bool { return backoff.Sleep(ctx, d) }
 
-func def[T comparable](v *T, d T) {
-	var none T
-	if *v == none {
-		*v = d
-	}
-}
-
 func (o Options) withDefaults() Options {
-	def(&o.Model, "sim")
-	def(&o.Ranks, 1)
-	def(&o.ChunkSize, tokens.DefaultChunkSize)
-	def(&o.Algorithm, tokens.Blake3)
-	def(&o.IP, "127.0.0.1")
-	def(&o.ChunkBytes, 32<<20/int64(max(o.Ranks, 1)))
-	def(&o.Adapter, "fs")
-	def(&o.Heartbeat, 5*time.Second)
-	def(&o.Port, 8080)
-	def(&o.Watermark, 0.8)
-	def(&o.EvictionRatio, 0.2)
-	def(&o.EvictionInterval, time.Second)
-	def(&o.PeerDiscovery, o.Heartbeat)
-	def(&o.LoadTimeout, 30*time.Second)
-	def(&o.Flush, time.Second)
-	def(&o.Patience, 2*time.Second)
-	def(&o.Incarnation, time.Now().Unix())
-	def[Clock](&o.Clock, realTime{})
+	o.Model = cmp.Or(o.Model, "sim")
+	o.Ranks = cmp.Or(o.Ranks, 1)
+	o.ChunkSize = cmp.Or(o.ChunkSize, tokens.DefaultChunkSize)
+	o.Algorithm = cmp.Or(o.Algorithm, tokens.Blake3)
+	o.IP = cmp.Or(o.IP, "127.0.0.1")
+	o.ChunkBytes = cmp.Or(o.ChunkBytes, 32<<20/int64(max(o.Ranks, 1)))
+	o.Adapter = cmp.Or(o.Adapter, "fs")
+	o.Heartbeat = cmp.Or(o.Heartbeat, 5*time.Second)
+	o.Port = cmp.Or(o.Port, 8080)
+	o.Watermark = cmp.Or(o.Watermark, 0.8)
+	o.EvictionRatio = cmp.Or(o.EvictionRatio, 0.2)
+	o.EvictionInterval = cmp.Or(o.EvictionInterval, time.Second)
+	o.PeerDiscovery = cmp.Or(o.PeerDiscovery, o.Heartbeat)
+	o.LoadTimeout = cmp.Or(o.LoadTimeout, 30*time.Second)
+	o.Flush = cmp.Or(o.Flush, time.Second)
+	o.Patience = cmp.Or(o.Patience, 2*time.Second)
+	o.Incarnation = cmp.Or(o.Incarnation, time.Now().Unix())
+	o.Clock = cmp.Or[Clock](o.Clock, realTime{})
 	return o
 }
 

@@ -1,6 +1,7 @@
 package simserver
 
 import (
+	"cmp"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
@@ -85,7 +86,7 @@ func (s *Server) deleteObjects(w http.ResponseWriter, r *http.Request) {
 		reject(w, 422, "%v", err)
 		return
 	}
-	def(&req.Tier, "l2")
+	req.Tier = cmp.Or(req.Tier, "l2")
 	switch {
 	case len(req.Keys) > maxDelete:
 		reject(w, 400, "too many keys in a single request (limit=%d, got=%d)", maxDelete, len(req.Keys))

@@ -2,6 +2,7 @@ package simserver
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"io"
 	"net"
@@ -50,7 +51,7 @@ type responseBuffer struct {
 
 func (w *responseBuffer) Header() http.Header { return w.header }
 
-func (w *responseBuffer) WriteHeader(status int) { def(&w.status, status) }
+func (w *responseBuffer) WriteHeader(status int) { w.status = cmp.Or(w.status, status) }
 
 func (w *responseBuffer) Write(p []byte) (int, error) {
 	w.WriteHeader(http.StatusOK)

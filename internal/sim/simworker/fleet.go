@@ -1,6 +1,7 @@
 package simworker
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -60,10 +61,10 @@ type Fleet struct {
 
 // NewFleet creates a fleet.
 func NewFleet(o FleetOptions) (*Fleet, error) {
-	setDefault(&o.Instances, 1)
-	setDefault(&o.Ranks, 1)
-	setDefault(&o.Name, "sim-")
-	setDefault(&o.Parallel, 1)
+	o.Instances = cmp.Or(o.Instances, 1)
+	o.Ranks = cmp.Or(o.Ranks, 1)
+	o.Name = cmp.Or(o.Name, "sim-")
+	o.Parallel = cmp.Or(o.Parallel, 1)
 	o.Worker = o.Worker.withDefaults()
 	if len(o.Endpoints) == 0 {
 		return nil, errors.New("simulated fleet: no endpoint to send to")

@@ -1,6 +1,7 @@
 package simworker
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"time"
@@ -108,34 +109,27 @@ type Scripted struct {
 }
 
 func (o Options) withDefaults() Options {
-	setDefault(&o.IP, "127.0.0.1")
-	setDefault(&o.ChunkSize, lmcache.DefaultChunkSize)
-	setDefault(&o.Profile, "builtin@0")
-	setDefault(&o.BatchOps, 50)
-	setDefault(&o.BatchDelay, 10*time.Millisecond)
-	setDefault(&o.MaxQueued, 1_000_000)
-	setDefault(&o.AnswerTimeout, 30*time.Second)
-	setDefault(&o.RegisterTimeout, o.AnswerTimeout)
-	setDefault(&o.HeartbeatDelay, o.HeartbeatEvery)
-	setDefault(&o.Sync.Delay, 5*time.Second)
-	setDefault(&o.Sync.Poll, 5*time.Second)
-	setDefault(&o.Sync.Pause, 5*time.Millisecond)
-	setDefault(&o.Sync.Retry, time.Second)
-	setDefault(&o.Sync.BatchKeys, 2000)
-	setDefault(&o.Sync.Starts, 3)
-	setDefault(&o.Sync.Polls, 60)
-	setDefault(&o.Sync.Resends, 3)
+	o.IP = cmp.Or(o.IP, "127.0.0.1")
+	o.ChunkSize = cmp.Or(o.ChunkSize, lmcache.DefaultChunkSize)
+	o.Profile = cmp.Or(o.Profile, "builtin@0")
+	o.BatchOps = cmp.Or(o.BatchOps, 50)
+	o.BatchDelay = cmp.Or(o.BatchDelay, 10*time.Millisecond)
+	o.MaxQueued = cmp.Or(o.MaxQueued, 1_000_000)
+	o.AnswerTimeout = cmp.Or(o.AnswerTimeout, 30*time.Second)
+	o.RegisterTimeout = cmp.Or(o.RegisterTimeout, o.AnswerTimeout)
+	o.HeartbeatDelay = cmp.Or(o.HeartbeatDelay, o.HeartbeatEvery)
+	o.Sync.Delay = cmp.Or(o.Sync.Delay, 5*time.Second)
+	o.Sync.Poll = cmp.Or(o.Sync.Poll, 5*time.Second)
+	o.Sync.Pause = cmp.Or(o.Sync.Pause, 5*time.Millisecond)
+	o.Sync.Retry = cmp.Or(o.Sync.Retry, time.Second)
+	o.Sync.BatchKeys = cmp.Or(o.Sync.BatchKeys, 2000)
+	o.Sync.Starts = cmp.Or(o.Sync.Starts, 3)
+	o.Sync.Polls = cmp.Or(o.Sync.Polls, 60)
+	o.Sync.Resends = cmp.Or(o.Sync.Resends, 3)
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()
 	}
 	return o
-}
-
-func setDefault[T comparable](p *T, v T) {
-	var zero T
-	if *p == zero {
-		*p = v
-	}
 }
 
 func (o Options) validate() error {

@@ -1,6 +1,9 @@
 package simworker
 
-import "math/rand/v2"
+import (
+	"cmp"
+	"math/rand/v2"
+)
 
 // WorkloadOptions configure the prompts. These are conversations that begin with one of a
 // few shared prefixes and grow by one turn each time they return, usually to the same
@@ -16,12 +19,12 @@ type WorkloadOptions struct {
 }
 
 func (o WorkloadOptions) withDefaults() WorkloadOptions {
-	setDefault(&o.Conversations, 64)
-	setDefault(&o.Prefixes, 8)
-	setDefault(&o.PrefixChunks, 4)
-	setDefault(&o.TurnChunks, 2)
-	setDefault(&o.MaxTurns, 16)
-	setDefault(&o.Stray, 20)
+	o.Conversations = cmp.Or(o.Conversations, 64)
+	o.Prefixes = cmp.Or(o.Prefixes, 8)
+	o.PrefixChunks = cmp.Or(o.PrefixChunks, 4)
+	o.TurnChunks = cmp.Or(o.TurnChunks, 2)
+	o.MaxTurns = cmp.Or(o.MaxTurns, 16)
+	o.Stray = cmp.Or(o.Stray, 20)
 	return o
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/replay"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
@@ -114,7 +115,7 @@ func describeTrace(t *trace.Trace, speed float64) string {
 		format = fmt.Sprintf("block size %d, %s", t.BlockSize, format)
 	}
 	return fmt.Sprintf("replaying %s over %s of trace time (%s); this takes at least %s",
-		formatCount(len(t.Requests), "request"), t.Duration().Round(time.Millisecond), format,
+		plural.Count(len(t.Requests), "request"), t.Duration().Round(time.Millisecond), format,
 		time.Duration(float64(t.Duration())/speed).Round(time.Millisecond))
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -112,7 +113,7 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 	})
 	if len(outdated) > 0 {
 		fmt.Fprintf(c.ErrOrStderr(), "kvctrld: warning: the plugin is outdated on %s: %s\n",
-			formatCount(len(outdated), "engine"), pluginwire.OutdatedAdvice)
+			plural.Count(len(outdated), "engine"), pluginwire.OutdatedAdvice)
 	}
 	return err
 }

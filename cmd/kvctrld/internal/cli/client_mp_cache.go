@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 )
 
 // This file has the commands delete and prefetch, and builds the requests that identify a prompt on MP servers.
@@ -106,7 +107,7 @@ func (c *clientCommand) deleteOnServer(serverID, tier string, force bool) error 
 			skippedNote = fmt.Sprintf("; skipped %d pinned or locked keys (--force deletes those too)", result.Skipped)
 		}
 		rowf(w, "deleted %s of the prompt's %s%s",
-			formatCount(result.Affected, "key"), formatCount(result.Requested, "chunk"), skippedNote)
+			plural.Count(result.Affected, "key"), plural.Count(result.Requested, "chunk"), skippedNote)
 	})
 }
 

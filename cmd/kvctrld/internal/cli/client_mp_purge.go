@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 )
 
 // This file has the purge command.
@@ -172,7 +173,7 @@ func (c *purgeCommand) run() error {
 	}
 	if preview.Pins > 0 && !c.force {
 		return fmt.Errorf("%s has %s, so nothing was deleted; release them with kvctrld unpin, or add --force",
-			what, formatCount(preview.Pins, "pin"))
+			what, plural.Count(preview.Pins, "pin"))
 	}
 	if preview.Keys == 0 && preview.Pins == 0 {
 		warnf(c.Command, "the index lists no chunk of %s; check the spelling if you expected some", what)
@@ -240,9 +241,9 @@ func (p *purgePreview) storedAs(model string) string {
 }
 
 func (p *purgePreview) summary() string {
-	text := fmt.Sprintf("%s (%s)", formatCount(p.Keys, "key"), bytesize.Format(p.Bytes))
+	text := fmt.Sprintf("%s (%s)", plural.Count(p.Keys, "key"), bytesize.Format(p.Bytes))
 	if p.Pins > 0 {
-		text += " and " + formatCount(p.Pins, "pin")
+		text += " and " + plural.Count(p.Pins, "pin")
 	}
 	return text
 }
@@ -267,19 +268,19 @@ func (r *purgeReport) progress() string {
 	activity := map[string]string{
 		"survey": "checking the index", "erase": "erasing token IDs", "verify": "inspecting the stores",
 	}[r.Phase]
-	return fmt.Sprintf("%s; %s deleted, %d left", cmp.Or(activity, "deleting"), formatCount(r.DeletedKeys, "key"),
+	return fmt.Sprintf("%s; %s deleted, %d left", cmp.Or(activity, "deleting"), plural.Count(r.DeletedKeys, "key"),
 		r.LeftKeys)
 }
 
 // print prints the result of a finished purge.
 func (r *purgeReport) print(w io.Writer, what string, requireVerified bool) {
 	r.printInspected(w)
-	summary := fmt.Sprintf("deleted %s (%s)", formatCount(r.DeletedKeys, "key"), bytesize.Format(r.DeletedBytes))
+	summary := fmt.Sprintf("deleted %s (%s)", plural.Count(r.DeletedKeys, "key"), bytesize.Format(r.DeletedBytes))
 	if r.ReleasedPins > 0 {
-		summary += " and released " + formatCount(r.ReleasedPins, "pin")
+		summary += " and released " + plural.Count(r.ReleasedPins, "pin")
 	}
 	if r.LeftKeys > 0 {
-		summary += "; " + formatCount(r.LeftKeys, "key") + " left"
+		summary += "; " + plural.Count(r.LeftKeys, "key") + " left"
 	}
 	row(w, summary)
 	printFindings(w, "obstacle", r.Obstacles)
@@ -291,7 +292,7 @@ func (r *purgeReport) print(w io.Writer, what string, requireVerified bool) {
 			outcome = "ended"
 		}
 		if len(r.Warnings) > 0 {
-			outcome += " with " + formatCount(int64(len(r.Warnings)), "warning")
+			outcome += " with " + plural.Count(int64(len(r.Warnings)), "warning")
 		}
 		if r.Verified {
 			rowf(w, "purge of %s %s, and is verified", what, outcome)

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -98,8 +99,8 @@ func printOperations(w io.Writer, list struct {
 		if e.Failed > 0 {
 			failed = fmt.Sprintf(", of which %d failed", e.Failed)
 		}
-		rowf(w, "evicted %s since %s, in %s%s; use --kind evict to list them", formatCount(e.Keys, "key"),
-			formatTimestamp(e.First), formatCount(e.Rounds, "round"), failed)
+		rowf(w, "evicted %s since %s, in %s%s; use --kind evict to list them", plural.Count(e.Keys, "key"),
+			formatTimestamp(e.First), plural.Count(e.Rounds, "round"), failed)
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 )
 
 // This file has the pins command, which lists the pins of both planes.
@@ -188,7 +189,7 @@ func (c *pinsCommand) enginePins() (lists []httpapi.Pins, unlisted int) {
 	if len(older) > 0 {
 		warnf(c.Command, "the pins of %s, such as %q, are not listed, because that needs version 0.12 or later of the "+
 			"plugin kvctrl-lmcache, and format level 11; kvctrld events shows the pins that were sent",
-			formatCount(len(older), "engine"), older[0])
+			plural.Count(len(older), "engine"), older[0])
 	}
 	lists = slices.DeleteFunc(lists, func(list httpapi.Pins) bool { return list.Total == 0 })
 	slices.SortFunc(lists, func(a, b httpapi.Pins) int { return cmp.Compare(a.Instance, b.Instance) })

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
@@ -78,7 +79,7 @@ func (c *clientCommand) showStatus(strict, verbose bool) error {
 	switch {
 	case !strict:
 	case len(problems) > 0:
-		return fmt.Errorf("the cluster has %s: %s", formatCount(len(problems), "problem"), problems[0].Detail)
+		return fmt.Errorf("the cluster has %s: %s", plural.Count(len(problems), "problem"), problems[0].Detail)
 	case outage != "": // A rolling restart that waits for this command must not stop the next replica yet.
 		return errors.New(outage)
 	}
@@ -182,7 +183,7 @@ func printFleet(w io.Writer, status replica.Status) {
 	var parts []string
 	if showsEngines(status) {
 		parts = append(parts, fmt.Sprintf("In-process engines: %s, %s",
-			formatCount(status.Workers, "worker"), formatCount(status.Keys, "chunk")))
+			plural.Count(status.Workers, "worker"), plural.Count(status.Keys, "chunk")))
 	}
 	if status.Servers > 0 || status.ChunkSize > 0 || !showsEngines(status) {
 		chunkSize := "chunk size not set yet"
@@ -221,7 +222,7 @@ func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage str
 	}
 	switch {
 	case len(problems) > 0:
-		row(w, formatCount(len(problems), "problem"))
+		row(w, plural.Count(len(problems), "problem"))
 	case hasNotice(problem.NoQuorum):
 		row(w, "No quorum: writes are blocked until a majority of the replicas is running")
 	case outage != "":
@@ -236,7 +237,7 @@ func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage str
 		row(w, "    "+p.Advice)
 	}
 	if len(notices) > 0 {
-		row(w, formatCount(len(notices), "notice"))
+		row(w, plural.Count(len(notices), "notice"))
 	}
 	for _, p := range notices {
 		row(w, "- "+p.Detail)

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
@@ -40,7 +41,7 @@ func printHitRate(w io.Writer, status replica.Status, verbose bool) {
 			example = fmt.Sprintf(" (%s: %s)", coverage.Errors[0].Server, coverage.Errors[0].Error)
 		}
 		rowf(w, "    cannot scrape %d of %s%s", coverage.Failed,
-			formatCount(coverage.Failed+coverage.Scraped, "MP server"), example)
+			plural.Count(coverage.Failed+coverage.Scraped, "MP server"), example)
 	}
 	if !verbose {
 		return

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/estimate"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/sim/routing"
 	"github.com/kvctrl/kvctrl/internal/sim/trace"
 )
@@ -154,10 +155,10 @@ func printEstimate(cmd *cobra.Command, r *estimate.Report) error {
 		row(w, cells...)
 	}
 	return printTable(cmd, func(w io.Writer) {
-		rowf(w, "Traffic: %s in %s, with %s prompt tokens, %s and %s", formatCount(r.Requests, "request"),
-			estimate.Seconds(r.DurationSeconds), estimate.Count(r.Tokens), formatCount(r.Conversations, "conversation"),
-			formatCount(r.Models, "model"))
-		rowf(w, "Fleet:   %s with %s each, %s", formatCount(r.Servers, "server"),
+		rowf(w, "Traffic: %s in %s, with %s prompt tokens, %s and %s", plural.Count(r.Requests, "request"),
+			estimate.Seconds(r.DurationSeconds), estimate.Count(r.Tokens),
+			plural.Count(r.Conversations, "conversation"), plural.Count(r.Models, "model"))
+		rowf(w, "Fleet:   %s with %s each, %s", plural.Count(r.Servers, "server"),
 			r.Capacity.Describe(r.SharedL2), r.Setup)
 		for _, note := range r.Notes {
 			row(w, "Note:    "+note)

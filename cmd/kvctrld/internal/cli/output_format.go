@@ -9,14 +9,6 @@ import (
 
 // This file formats numbers and times for messages and tables.
 
-// formatCount formats a number with a noun that takes a regular plural, such as "1 key" or "3 keys".
-func formatCount[N int | int64 | uint64](n N, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return fmt.Sprintf("%d %ss", n, noun)
-}
-
 // formatPercent formats a fraction from 0 to 1 as a percentage. It rounds down, so that only 1 becomes "100%".
 func formatPercent(fraction float64) string {
 	return strings.TrimSuffix(fmt.Sprintf("%.1f", math.Floor(fraction*1000)/10), ".0") + "%"

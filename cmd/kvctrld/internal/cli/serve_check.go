@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 )
 
 // This file has the check-config command.
@@ -74,10 +75,10 @@ func newCheckCommand(sc settings.Command, cmd *cobra.Command) *cobra.Command {
 		case len(c.Warnings) == 0:
 			fmt.Fprintln(cmd.OutOrStdout(), "The configuration is valid.")
 		case *strict:
-			return usageErrorf("the configuration has %s", formatCount(len(c.Warnings), "warning"))
+			return usageErrorf("the configuration has %s", plural.Count(len(c.Warnings), "warning"))
 		default:
 			fmt.Fprintf(cmd.OutOrStdout(), "The configuration is valid, with %s.\n",
-				formatCount(len(c.Warnings), "warning"))
+				plural.Count(len(c.Warnings), "warning"))
 		}
 		return nil
 	}
