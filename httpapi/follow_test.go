@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -317,14 +318,6 @@ func TestFollow_ConcurrentRequestsWithOneIDAreReplays(t *testing.T) {
 	}
 }
 
-func liveHeap() int {
-	var stats runtime.MemStats
-	runtime.GC()
-	runtime.GC() // This empties the pools.
-	runtime.ReadMemStats(&stats)
-	return int(stats.HeapAlloc)
-}
-
 func TestFollow_WaitingCommandHoldsOnlyItsCompactPrompt(t *testing.T) {
 	const engines, commandsPerEngine, tokens = 64, 3, 32 << 10
 	runInVirtualTime(t, "through a follower", func(t *testing.T) {
@@ -336,14 +329,14 @@ func TestFollow_WaitingCommandHoldsOnlyItsCompactPrompt(t *testing.T) {
 			bodies = append(bodies, pinBody(fmt.Sprint(i), "", tokens))
 		}
 		f.addEngine("healthy", 0)
-		before := liveHeap()
+		before := testutil.LiveHeap()
 		for _, body := range bodies {
 			postConcurrently(follower, commandsPerEngine, "/pin", body)
 		}
 		time.Sleep(time.Second)
 
 		// A token takes five bytes in the compact prompt, and seven in the body.
-		wantAtMost(t, "bytes per token", (liveHeap()-before)/(commandsPerEngine*engines*tokens), 6)
+		wantAtMost(t, "bytes per token", int(testutil.LiveHeap()-before)/(commandsPerEngine*engines*tokens), 6)
 		runtime.KeepAlive(bodies)
 		for _, r := range f.rigs {
 			wantMetrics(t, r,

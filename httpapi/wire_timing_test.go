@@ -10,9 +10,9 @@ import (
 	"os/exec"
 	"strconv"
 	"sync"
-	"syscall"
 	"testing"
-	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // wireConns is the number of concurrent connections, as with wrk -c4.
@@ -67,23 +67,17 @@ func benchmarkWire(b *testing.B, tokens int, hit bool, instances int, serve func
 		strconv.Itoa(b.N), "-client.token", token)
 	client.Stdin, client.Stderr = bytes.NewReader([]byte(body)), os.Stderr
 	b.ResetTimer()
-	before := processorTime(b)
+	before := testutil.CPUTime()
 	if out, err := client.Output(); err != nil {
 		b.Fatalf("running the client: %v: %s", err, out)
 	}
-	used := processorTime(b) - before
+	used := testutil.CPUTime() - before
 	b.ReportMetric(float64(used.Nanoseconds())/1000/float64(b.N), "server-us/op")
 	used = client.ProcessState.UserTime() + client.ProcessState.SystemTime()
 	b.ReportMetric(float64(used.Nanoseconds())/1000/float64(b.N), "client-us/op")
 }
 
 func (r *rig) serveQuickly() { r.serve() }
-
-func processorTime(b *testing.B) time.Duration {
-	var u syscall.Rusage
-	must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
-}
 
 var (
 	clientAddr     = flags.String("client.addr", "", "server address for TestWireClient")

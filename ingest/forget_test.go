@@ -27,8 +27,8 @@ func TestForget(t *testing.T) {
 			t.Errorf("Forget(%q) = %v, %v, want %v", instance, got, err, want)
 		}
 	}
-	forget("a", ptr[int64](1), []int64{1})
-	forget("a", ptr[int64](1), nil)
+	forget("a", new(int64(1)), []int64{1})
+	forget("a", new(int64(1)), nil)
 	forget("a", nil, []int64{0, 2})
 	forget("a", nil, nil)
 	forget("", nil, nil) // An empty name must not match all instances, as it does in Registry.Workers.
@@ -68,8 +68,8 @@ func TestForget_DismissesExpiredWorkers(t *testing.T) {
 	}{
 		{"a", nil, []int64{1, 2}},
 		{"a", nil, nil},
-		{"b", ptr[int64](0), nil},
-		{"b", ptr[int64](3), []int64{3}},
+		{"b", new(int64(0)), nil},
+		{"b", new(int64(3)), []int64{3}},
 	} {
 		got, err := ts.server.Forget(t.Context(), step.instance, step.worker)
 		if err != nil || !slices.Equal(got, step.want) {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
-	"runtime"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -197,12 +196,10 @@ func must(t testing.TB, err error) {
 	}
 }
 
-func ptr[T any](v T) *T { return &v }
-
 // registerMsg returns the registration of an instance's worker. All helpers use rank 1.
 func registerMsg(instance string) *lmcache.RegisterMsg {
 	return &lmcache.RegisterMsg{InstanceID: instance, WorkerID: 1, IP: "10.0.0.1", Port: portOf(instance),
-		PeerInitURL: ptr("10.0.0.1:8201")}
+		PeerInitURL: new("10.0.0.1:8201")}
 }
 
 // ports gives each instance its own port, because a registration removes the previous owner of its address.
@@ -318,14 +315,6 @@ func numberedNames(prefix string, n int) (out []string) {
 		out = append(out, fmt.Sprint(prefix, i))
 	}
 	return out
-}
-
-func liveHeapBytes() int64 {
-	runtime.GC()
-	runtime.GC() // collects what the first cycle's finalizers released
-	var m runtime.MemStats
-	runtime.ReadMemStats(&m)
-	return int64(m.HeapAlloc)
 }
 
 func (ts *testServer) badFrames() (n uint64) {

@@ -130,7 +130,7 @@ func newStorm(t testing.TB, engines, observers int, configure func(*Options)) *s
 	})
 	must(t, s.zctx.SetMaxSockets(4*engines))
 	s.engines = s.newEngines(numberedNames("engine-", engines)...)
-	s.initialHeap = liveHeapBytes()
+	s.initialHeap = testutil.LiveHeap()
 	ctx, cancel := context.WithCancel(context.Background())
 	s.cancel = cancel
 	t.Cleanup(func() { cancel(); s.observers.Wait() })
@@ -310,7 +310,7 @@ func (s *storm) finish() {
 	s.beginPhase("over")
 	s.cancel()
 	s.observers.Wait()
-	used := liveHeapBytes() - s.initialHeap
+	used := testutil.LiveHeap() - s.initialHeap
 	st := s.server.Stats()
 	for _, p := range s.phases[:len(s.phases)-1] {
 		s.t.Logf("%-10s %5.1f s: %5d events, latency p50 %v, p99 %v, max %v",

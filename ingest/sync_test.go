@@ -211,7 +211,7 @@ func TestSync_AnnouncedBatchesUseNoMemory(t *testing.T) {
 	for _, e := range all {
 		e.register()
 	}
-	before := liveHeapBytes()
+	before := testutil.LiveHeap()
 	for _, e := range all {
 		for l := range locations {
 			e.syncNumber++
@@ -229,7 +229,7 @@ func TestSync_AnnouncedBatchesUseNoMemory(t *testing.T) {
 		}
 		e.waitApplied()
 	}
-	bytesPerSync := (liveHeapBytes() - before) / int64(workers*locations)
+	bytesPerSync := (testutil.LiveHeap() - before) / int64(workers*locations)
 	t.Logf("%d bytes per sync", bytesPerSync)
 	if bytesPerSync > 8<<10 {
 		t.Errorf("got %d bytes per sync, want at most 8 KiB", bytesPerSync)

@@ -9,9 +9,6 @@ import (
 	"net/http"
 	"strings"
 	"testing"
-	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -19,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // standaloneNode is a Node that has no cluster and always acts as the leader.
@@ -32,15 +30,6 @@ func (standaloneNode) Leader() (cluster.Leader, bool) { return cluster.Leader{No
 
 func (standaloneNode) Read(context.Context, cluster.Read) (cluster.Freshness, error) {
 	return cluster.Freshness{}, nil
-}
-
-// cpuTime returns the user and system CPU time of the process.
-func cpuTime(b testing.TB) time.Duration {
-	var r unix.Rusage
-	if err := unix.Getrusage(unix.RUSAGE_SELF, &r); err != nil {
-		b.Fatal(err)
-	}
-	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
 }
 
 // BenchmarkDirectory measures lookups and matches over HTTP on loopback, with four clients in the
@@ -119,7 +108,7 @@ func benchmarkPosts(b *testing.B, url string, bodies []string) {
 	defer client.CloseIdleConnections()
 	b.ReportAllocs()
 	b.SetParallelism(2)
-	start := cpuTime(b)
+	start := testutil.CPUTime()
 	b.RunParallel(func(pb *testing.PB) {
 		for i := rand.IntN(len(bodies)); pb.Next(); i++ {
 			resp, err := client.Post(url, "application/json", strings.NewReader(bodies[i%len(bodies)]))
@@ -138,5 +127,5 @@ func benchmarkPosts(b *testing.B, url string, bodies []string) {
 	})
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "/s")
 	// Unlike throughput, CPU time is meaningful on a busy machine.
-	b.ReportMetric(float64((cpuTime(b)-start).Microseconds())/float64(b.N), "cpu-us/op")
+	b.ReportMetric(float64((testutil.CPUTime()-start).Microseconds())/float64(b.N), "cpu-us/op")
 }

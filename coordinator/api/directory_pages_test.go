@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // changeChunks calls a table's Store or Delete for the chunks with numbers in [from, to).
@@ -75,13 +76,13 @@ func BenchmarkListKeys(b *testing.B) {
 		changeChunks(table.Store, 0, size.keys)
 		run := func(name string, list func(*chunks.Table, chunks.Filter, int, int) (int, []chunks.Entry)) {
 			b.Run(size.name+"/"+name, func(b *testing.B) {
-				began := cpuTime(b)
+				began := testutil.CPUTime()
 				for b.Loop() {
 					for offset := 0; offset < size.keys; offset += defaultPageSize {
 						list(table, chunks.Filter{}, offset, defaultPageSize)
 					}
 				}
-				b.ReportMetric((cpuTime(b)-began).Seconds()/float64(b.N), "cpu-s/listing")
+				b.ReportMetric((testutil.CPUTime()-began).Seconds()/float64(b.N), "cpu-s/listing")
 			})
 		}
 		run("pager", new(keyPager).page)

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // BenchmarkTenants measures the CPU time of the monitoring routes with 50,000 tenants on 64 servers. Each tenant has a
@@ -39,7 +40,7 @@ func BenchmarkTenants(b *testing.B) {
 	}
 	for _, path := range []string{"/metrics", "/admin/status"} {
 		b.Run(path[1:], func(b *testing.B) {
-			start := cpuTime(b)
+			start := testutil.CPUTime()
 			for b.Loop() {
 				w := httptest.NewRecorder()
 				s.Handler().ServeHTTP(w, httptest.NewRequest("GET", "http://127.0.0.1"+path, nil))
@@ -47,7 +48,7 @@ func BenchmarkTenants(b *testing.B) {
 					b.Fatalf("got %d %s", w.Code, w.Body)
 				}
 			}
-			b.ReportMetric(float64(cpuTime(b)-start)/float64(time.Millisecond)/float64(b.N), "cpu-ms/op")
+			b.ReportMetric(float64(testutil.CPUTime()-start)/float64(time.Millisecond)/float64(b.N), "cpu-ms/op")
 		})
 	}
 }

@@ -4,8 +4,9 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
-	"runtime"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // randomStoresAndReads returns batches that store numChunks random chunks with their token IDs, and batches that read
@@ -40,14 +41,6 @@ func randomStoresAndReads(numChunks int64) (stores, reads []*Batch) {
 	return stores, reads
 }
 
-// liveHeapBytes returns the size of the heap after a garbage collection.
-func liveHeapBytes() int64 {
-	var stats runtime.MemStats
-	runtime.GC()
-	runtime.ReadMemStats(&stats)
-	return int64(stats.HeapAlloc)
-}
-
 // BenchmarkGenerations stores 100,000 chunks with their token IDs, and then reads them. It runs with and without the
 // CacheBlend index. With two generations, each read promotes its chunk from the previous generation.
 func BenchmarkGenerations(b *testing.B) {
@@ -65,10 +58,10 @@ func BenchmarkGenerations(b *testing.B) {
 				}
 				var storeNanos, readNanos, heapBytes int64
 				for range b.N {
-					heapBefore := liveHeapBytes()
+					heapBefore := testutil.LiveHeap()
 					d := &Directory{Blend: blendIndex}
 					storeNanos += applyAll(d, stores)
-					heapBytes = liveHeapBytes() - heapBefore
+					heapBytes = testutil.LiveHeap() - heapBefore
 					d.RotateGenerations(generations - 1)
 					readNanos += applyAll(d, reads)
 				}

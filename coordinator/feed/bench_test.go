@@ -7,29 +7,12 @@ import (
 	"math/rand/v2"
 	"runtime"
 	"testing"
-	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
-
-func processCPUTime(b *testing.B) time.Duration {
-	var r unix.Rusage
-	if err := unix.Getrusage(unix.RUSAGE_SELF, &r); err != nil {
-		b.Fatal(err)
-	}
-	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
-}
-
-func liveHeap() int64 {
-	var m runtime.MemStats
-	runtime.GC()
-	runtime.ReadMemStats(&m)
-	return int64(m.HeapAlloc)
-}
 
 // BenchmarkInitialScan measures the CPU time and the memory per chunk of a new subscription to 100,000 chunks on
 // 16 servers. Prompts have 32 chunks and share the first 8. The hybrid model stores its recurrent state with the
@@ -59,12 +42,12 @@ func BenchmarkInitialScan(b *testing.B) {
 			}
 			for b.Loop() {
 				ctx, cancel := context.WithCancel(b.Context())
-				heapBefore, cpuBefore, received := liveHeap(), processCPUTime(b), 0
+				heapBefore, cpuBefore, received := testutil.LiveHeap(), testutil.CPUTime(), 0
 				err := f.feed().FollowPlacements(ctx, func(batch []routers.Chunk) {
 					received += len(batch)
 					if received >= numChunks && ctx.Err() == nil {
-						b.ReportMetric(float64(processCPUTime(b)-cpuBefore)/numChunks, "cpu-ns/chunk")
-						b.ReportMetric(float64(liveHeap()-heapBefore)/numChunks, "B/chunk")
+						b.ReportMetric(float64(testutil.CPUTime()-cpuBefore)/numChunks, "cpu-ns/chunk")
+						b.ReportMetric(float64(testutil.LiveHeap()-heapBefore)/numChunks, "B/chunk")
 						cancel()
 					}
 				})

@@ -8,7 +8,6 @@ import (
 	"math"
 	"os"
 	"reflect"
-	"runtime"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // releases are the LMCache versions whose coordinators wrote the files in testdata, after receiving the requests of
@@ -230,13 +230,11 @@ func TestCheckpoint_RejectsDamagedLengthWithoutAllocatingIt(t *testing.T) {
 		for kind, code := range codes {
 			damaged := bytes.Clone(file)
 			copy(damaged[offset:], []byte{code, 0x04, 0, 0, 0}) // a length of 64 Mi
-			var before, after runtime.MemStats
-			runtime.ReadMemStats(&before)
-			_, err := ReadCheckpoint(bytes.NewReader(damaged))
-			runtime.ReadMemStats(&after)
-			if got := after.TotalAlloc - before.TotalAlloc; err == nil || got > maxAllocation {
+			var err error
+			allocated := testutil.Allocated(func() { _, err = ReadCheckpoint(bytes.NewReader(damaged)) })
+			if err == nil || allocated > maxAllocation {
 				t.Errorf("%s as a huge %s: got %v after allocating %d bytes, want an error within %d",
-					field, kind, err, got, maxAllocation)
+					field, kind, err, allocated, maxAllocation)
 			}
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"reflect"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -13,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -175,22 +175,15 @@ func applyPin(tb testing.TB, r *replica, entry []byte) {
 	}
 }
 
-func liveHeap() float64 {
-	runtime.GC()
-	var stats runtime.MemStats
-	runtime.ReadMemStats(&stats)
-	return float64(stats.HeapAlloc)
-}
-
 // withSessions returns a replica with the leases of n sessions, and the heap bytes that they take.
 func withSessions(tb testing.TB, n int) (r *replica, heapBytes float64) {
 	r = newReplica()
 	r.apply(EncodeBindChunkSize(256))
-	before := liveHeap()
+	before := testutil.LiveHeap()
 	for session := range n {
 		applyPin(tb, r, EncodePin(sessionRequest(r.plane.Directory, session, sessionChunks)))
 	}
-	return r, liveHeap() - before
+	return r, float64(testutil.LiveHeap() - before)
 }
 
 // Usage is linear in the sessions, so 250 show whether 10,000 fit. BenchmarkLeases creates them all.

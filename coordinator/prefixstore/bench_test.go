@@ -3,11 +3,11 @@ package prefixstore
 import (
 	"encoding/binary"
 	"path/filepath"
-	"syscall"
 	"testing"
-	"time"
 
 	"go.etcd.io/bbolt"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // BenchmarkPut compares the store with bbolt, the embedded store that kvctrl already links. Both take chunks of 256
@@ -16,7 +16,7 @@ func BenchmarkPut(b *testing.B) {
 	run := func(b *testing.B, put func(batch []Chunk)) {
 		random := seeded()
 		batch := withoutParents(extend(random, nil, 1000))
-		began := cpuTime(b)
+		began := testutil.CPUTime()
 		for left := b.N; left > 0; left -= len(batch) {
 			for i := range batch {
 				binary.LittleEndian.PutUint64(batch[i].Hash, random.Uint64())
@@ -24,7 +24,7 @@ func BenchmarkPut(b *testing.B) {
 			}
 			put(batch[:min(left, len(batch))])
 		}
-		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
+		b.ReportMetric(float64(testutil.CPUTime()-began)/float64(b.N), "cpu-ns/op")
 	}
 	b.Run("store", func(b *testing.B) {
 		s := newStore(b, Options{Memory: 64 << 20})
@@ -51,14 +51,6 @@ func BenchmarkPut(b *testing.B) {
 	})
 }
 
-func cpuTime(b *testing.B) time.Duration {
-	var usage syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
-		b.Fatal(err)
-	}
-	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
-}
-
 // BenchmarkCheckpoint writes and loads a checkpoint of prompts with 10 chunks. The cost does not depend on the number
 // of tokens, so a chunk has only 4. Run it with -benchtime 3000000x.
 func BenchmarkCheckpoint(b *testing.B) {
@@ -73,12 +65,12 @@ func BenchmarkCheckpoint(b *testing.B) {
 		binary.LittleEndian.PutUint64(c.Hash, random.Uint64())
 		s.Put(&c)
 	}
-	began := cpuTime(b)
+	began := testutil.CPUTime()
 	takeSnapshot(b, s, d.file("a"), nil)
-	written := cpuTime(b)
+	written := testutil.CPUTime()
 	if got := d.start(Options{}, "a").Stats().Chunks; got != b.N {
 		b.Fatalf("got %d chunks, want %d", got, b.N)
 	}
 	b.ReportMetric(float64(written-began)/float64(b.N), "write-cpu-ns/op")
-	b.ReportMetric(float64(cpuTime(b)-written)/float64(b.N), "load-cpu-ns/op")
+	b.ReportMetric(float64(testutil.CPUTime()-written)/float64(b.N), "load-cpu-ns/op")
 }

@@ -8,12 +8,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
@@ -70,7 +69,7 @@ func (emptyStores) List(_ context.Context, _ directory.Server, adapter, _ string
 // quadratic in the size of the fleet.
 func TestHealer_LargeFleet(t *testing.T) {
 	const disks = 2000
-	began := processorTime(t)
+	began := testutil.CPUTime()
 	synctest.Test(t, func(t *testing.T) {
 		unreachable := emptyStores{}
 		l := newLeader(t, unreachable)
@@ -92,17 +91,9 @@ func TestHealer_LargeFleet(t *testing.T) {
 			}
 		}
 	})
-	if took := processorTime(t) - began; took > time.Minute { // It needs 2 s, or 12 with the race detector.
+	if took := testutil.CPUTime() - began; took > time.Minute { // It needs 2 s, or 12 with the race detector.
 		t.Errorf("got %v of CPU time, want at most a minute", took)
 	}
-}
-
-func processorTime(t *testing.T) time.Duration {
-	var u unix.Rusage
-	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
-		t.Fatal(err)
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
 // The IDs of the servers in hangingServers.

@@ -4,8 +4,9 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"runtime"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 func TestMove_WaitsWithoutEncodingItsPrompt(t *testing.T) {
@@ -22,11 +23,9 @@ func TestMove_WaitsWithoutEncodingItsPrompt(t *testing.T) {
 		ctx, cancel := context.WithTimeout(f.t.Context(), 500*acceptPollInterval)
 		defer cancel()
 
-		var before, after runtime.MemStats
-		runtime.ReadMemStats(&before)
-		err := f.Move(ctx, move)
-		runtime.ReadMemStats(&after)
-		if mib := (after.TotalAlloc - before.TotalAlloc) >> 20; !errors.Is(err, context.DeadlineExceeded) || mib > 50 {
+		var err error
+		allocated := testutil.Allocated(func() { err = f.Move(ctx, move) })
+		if mib := allocated >> 20; !errors.Is(err, context.DeadlineExceeded) || mib > 50 {
 			t.Errorf("got %v after allocating %d MiB, want a timeout and at most 50 MiB", err, mib)
 		}
 	})

@@ -3,12 +3,13 @@ package rest
 import (
 	"bytes"
 	"net/http/httptest"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/klauspost/compress/zstd"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // zstdFrame compresses several copies of text. Its header has the size if isSized is set, or if it is short.
@@ -104,12 +105,10 @@ func TestCompressibleBody_IsRefusedInLittleMemory(t *testing.T) {
 		"undeclared zstd": {"", small, CodeBadBody, "compressed with zstd"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var before, after runtime.MemStats
-			runtime.ReadMemStats(&before)
-			_, err := readCompressible(t, c.coding, c.body, limit, 2*limit)
-			runtime.ReadMemStats(&after)
+			var err error
+			allocated := testutil.Allocated(func() { _, err = readCompressible(t, c.coding, c.body, limit, 2*limit) })
 			wantProblem(t, err, c.code, c.detail)
-			if allocated := after.TotalAlloc - before.TotalAlloc; allocated > limit/2 {
+			if allocated > limit/2 {
 				t.Errorf("allocated %d bytes, want at most %d", allocated, limit/2)
 			}
 		})

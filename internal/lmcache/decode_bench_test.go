@@ -28,7 +28,7 @@ func BenchmarkDecode(b *testing.B) {
 			SyncID: "vllm-0_0_1a2b3c4d", Keys: keys}},
 		{"p2p lookup of 100", &BatchedP2PLookupMsg{InstanceID: "vllm-0", Hashes: keys[:100]}},
 		{"heartbeat",
-			&HeartbeatMsg{InstanceID: "vllm-0", IP: "10.0.0.1", Port: 8001, PeerInitURL: ptr("10.0.0.1:8201")}},
+			&HeartbeatMsg{InstanceID: "vllm-0", IP: "10.0.0.1", Port: 8001, PeerInitURL: new("10.0.0.1:8201")}},
 		{"clear answer", &ClearWorkerRetMsg{NumTokens: 768}},
 	} {
 		b.Run(bm.name, func(b *testing.B) {
@@ -75,7 +75,7 @@ func BenchmarkAppend(b *testing.B) {
 		{"heartbeat answer", &HeartbeatRetMsg{}},
 		{"heartbeat answer, full sync",
 			&HeartbeatRetMsg{
-				Commands: []HeartbeatCommand{{CommandType: "full_sync", Reason: ptr("controller_restart")}},
+				Commands: []HeartbeatCommand{{CommandType: "full_sync", Reason: new("controller_restart")}},
 			}},
 		{"p2p answer",
 			&BatchedP2PLookupRetMsg{LayoutInfo: []P2PLayout{{"vllm-1", "LocalCPUBackend", 2, "10.0.0.2:8200"}}}},

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"slices"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // FuzzDecode checks for any frame that Decode does not panic, allocates no more than in
@@ -26,7 +28,7 @@ func FuzzDecode(f *testing.F) {
 	f.Fuzz(func(t *testing.T, frame []byte) {
 		var m Message
 		var err error
-		if got := allocated(func() { m, err = Decode(frame) }); got > allocLimit(len(frame)) {
+		if got := testutil.Allocated(func() { m, err = Decode(frame) }); got > allocLimit(len(frame)) {
 			t.Errorf("%d bytes allocated for a frame of %d", got, len(frame))
 		}
 		if err != nil {

@@ -6,13 +6,12 @@ import (
 	"fmt"
 	"math"
 	"reflect"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
-)
 
-func ptr[T any](v T) *T { return &v }
+	"github.com/kvctrl/kvctrl/internal/testutil"
+)
 
 func TestDecode_DoesNotAliasFrame(t *testing.T) {
 	for _, row := range wireRows(t) {
@@ -41,14 +40,14 @@ func TestDecode_OlderNames(t *testing.T) {
 		want       *string
 	}{
 		{"neither", "", nil},
-		{"present", `,"peer_init_url":"p"`, ptr("p")},
-		{"older", `,"distributed_url":"d"`, ptr("d")},
+		{"present", `,"peer_init_url":"p"`, new("p")},
+		{"older", `,"distributed_url":"d"`, new("d")},
 		{"older nil", `,"distributed_url":null`, nil},
-		{"both, older last", `,"peer_init_url":"p","distributed_url":"d"`, ptr("p")},
-		{"both, older first", `,"distributed_url":"d","peer_init_url":"p"`, ptr("p")},
+		{"both, older last", `,"peer_init_url":"p","distributed_url":"d"`, new("p")},
+		{"both, older first", `,"distributed_url":"d","peer_init_url":"p"`, new("p")},
 		{"both, present one nil", `,"distributed_url":"d","peer_init_url":null`, nil},
-		{"older is an unknown field then", `,"peer_init_url":"p","distributed_url":[1]`, ptr("p")},
-		{"older twice", `,"distributed_url":"c","distributed_url":"d"`, ptr("d")},
+		{"older is an unknown field then", `,"peer_init_url":"p","distributed_url":[1]`, new("p")},
+		{"older twice", `,"distributed_url":"c","distributed_url":"d"`, new("d")},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -69,10 +68,10 @@ func TestDecode_Defaults(t *testing.T) {
 		want  Message
 	}{
 		{`{"type":"MoveWorkerMsg","worker_event_id":"e","old_position":"L","new_position":["u","L"]}`,
-			&MoveWorkerMsg{WorkerEventID: "e", OldPosition: "L", NewPosition: [2]string{"u", "L"}, Copy: ptr(true)}},
+			&MoveWorkerMsg{WorkerEventID: "e", OldPosition: "L", NewPosition: [2]string{"u", "L"}, Copy: new(true)}},
 		{`{"type":"MoveMsg","event_id":"e","old_position":["i","L"],"new_position":["j","L"]}`,
 			&MoveMsg{EventID: "e", OldPosition: [2]string{"i", "L"}, NewPosition: [2]string{"j", "L"},
-				Copy: ptr(false)}},
+				Copy: new(false)}},
 		{`{"type":"CompressMsg","event_id":"e","instance_id":"i","method":"m","location":"L"}`,
 			&CompressMsg{EventID: "e", InstanceID: "i", Method: "m", Location: "L"}},
 		{`{"type":"HeartbeatRetMsg"}`, &HeartbeatRetMsg{}},
@@ -251,7 +250,7 @@ func TestDecode_Allocation(t *testing.T) {
 		"json, nested": `{"type":"ErrorMsg","error":"","x":[` + strings.Repeat("[],", 1<<16) + `[]]}`,
 	}
 	for name, frame := range frames {
-		got := allocated(func() { _, _ = Decode([]byte(frame)) })
+		got := testutil.Allocated(func() { _, _ = Decode([]byte(frame)) })
 		if limit := allocLimit(len(frame)); got > limit {
 			t.Errorf("%s: %d bytes allocated for a frame of %d, want at most %d", name, got, len(frame), limit)
 		}
@@ -261,14 +260,6 @@ func TestDecode_Allocation(t *testing.T) {
 // allocLimit is what Decode may allocate for a frame of n bytes: see its comment,
 // with room for the frame itself and for the runtime.
 func allocLimit(n int) uint64 { return 64*uint64(n) + 16<<10 }
-
-func allocated(f func()) uint64 {
-	var before, after runtime.MemStats
-	runtime.ReadMemStats(&before)
-	f()
-	runtime.ReadMemStats(&after)
-	return after.TotalAlloc - before.TotalAlloc
-}
 
 func TestDecode_BatchAllocatesPerMessage(t *testing.T) {
 	small, large := Append(nil, batchOf(10)), Append(nil, batchOf(1000))
@@ -362,7 +353,7 @@ func TestDecode_SeqBeyondInt64(t *testing.T) {
 }
 
 func TestAppend_Generations(t *testing.T) {
-	register := &RegisterMsg{InstanceID: "i", WorkerID: 1, IP: "10.0.0.1", Port: 8001, PeerInitURL: ptr("h:1")}
+	register := &RegisterMsg{InstanceID: "i", WorkerID: 1, IP: "10.0.0.1", Port: 8001, PeerInitURL: new("h:1")}
 	admit := &KVAdmitMsg{InstanceID: "i", WorkerID: 1, Key: Key(1<<64 - 5), Location: "LocalCPUBackend"}
 	tests := []struct {
 		name string

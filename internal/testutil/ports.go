@@ -1,5 +1,5 @@
-// Package testutil finds free ports and waits for conditions, for tests that start real listeners. Its subdirectories
-// contain the other test support that several top-level packages share.
+// Package testutil finds free ports, waits for conditions, and measures CPU time and memory. Its subdirectories contain
+// the other test support that several top-level packages share.
 package testutil
 
 import (

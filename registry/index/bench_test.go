@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 const (
@@ -190,7 +191,7 @@ func BenchmarkBytes(b *testing.B) {
 	} {
 		b.Run(tt.name, func(b *testing.B) {
 			for b.Loop() {
-				before := liveHeapBytes()
+				before := testutil.LiveHeap()
 				var idx *Index[int]
 				if tt.scattered {
 					idx = scatteredIndex(tt.keys, tt.holdersPerKey)
@@ -198,7 +199,7 @@ func BenchmarkBytes(b *testing.B) {
 					idx, _ = benchIndex(tt.keys, tt.holdersPerKey)
 				}
 				pairs := float64(tt.keys * tt.holdersPerKey)
-				b.ReportMetric(float64(liveHeapBytes()-before)/pairs, "heap-B/pair")
+				b.ReportMetric(float64(testutil.LiveHeap()-before)/pairs, "heap-B/pair")
 				b.ReportMetric(float64(idx.Bytes())/pairs, "B/pair")
 				b.ReportMetric(float64(idx.Bytes())/float64(tt.keys), "B/key")
 				runtime.KeepAlive(idx)
@@ -221,14 +222,6 @@ func scatteredIndex(keys, holdersPerKey int) *Index[int] {
 		}
 	}
 	return idx
-}
-
-func liveHeapBytes() int64 {
-	runtime.GC()
-	runtime.GC()
-	var m runtime.MemStats
-	runtime.ReadMemStats(&m)
-	return int64(m.HeapAlloc)
 }
 
 // BenchmarkDrop measures dropping a holder of a million keys, which blocks the writer, and sweeping its entries, which

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // plannerWithLocalDisks returns a planner for a fleet in which each server has two chunks of 100 bytes on a local disk.
@@ -35,15 +36,6 @@ func plannerWithLocalDisks(servers int) *planner {
 		ClusterTime: func(now time.Time) (time.Time, bool) { return now, true },
 		OnReport:    func([]l2policy.PoolReport) {},
 	}).(*planner)
-}
-
-// processorTime returns the CPU time of this process, which does not depend on the machine's load.
-func processorTime(t testing.TB) time.Duration {
-	var u unix.Rusage
-	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
-		t.Fatal(err)
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
 // BenchmarkEvictionPass measures one pass over 10,000 servers, and the longest delay that it causes for a
@@ -67,7 +59,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 				}
 				longest <- peak
 			}()
-			before := processorTime(b)
+			before := testutil.CPUTime()
 			for b.Loop() {
 				e.queues = queues{}
 				rounds := e.planRounds(true)
@@ -88,7 +80,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 				}
 				b.StartTimer()
 			}
-			b.ReportMetric((processorTime(b)-before).Seconds()*1000/float64(b.N), "cpu-ms/op")
+			b.ReportMetric((testutil.CPUTime()-before).Seconds()*1000/float64(b.N), "cpu-ms/op")
 			stop()
 			b.ReportMetric(float64((<-longest).Microseconds())/1000, "ms/heartbeat")
 		})

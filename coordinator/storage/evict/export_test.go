@@ -5,5 +5,3 @@ const (
 	LimitInterval = limitInterval
 	NewcomerTime  = newcomerTime
 )
-
-var ProcessorTime = processorTime

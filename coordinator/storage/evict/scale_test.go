@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/simulation"
 	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // reporter writes the events of a simulated server straight into the index, for contents that its model cannot hold:
@@ -122,13 +123,13 @@ func BenchmarkHoldLimits(b *testing.B) {
 			policy := limitOf(keysPerPool)
 			policy.MaxIdle = 7 * 24 * time.Hour
 			f.enforce(policy)
-			before := evict.ProcessorTime(b)
+			before := testutil.CPUTime()
 			for b.Loop() {
 				for range seconds {
 					write(perSecond)
 				}
 			}
-			b.ReportMetric(100*(evict.ProcessorTime(b)-before).Seconds()/float64(seconds*b.N), "%core")
+			b.ReportMetric(100*(testutil.CPUTime()-before).Seconds()/float64(seconds*b.N), "%core")
 			b.ReportMetric(float64(f.deleted)/float64(seconds*b.N), "deletes/s")
 			for _, pool := range evict.ListPools(f.Directory().Chunks(), nil) {
 				if pool.Keys > int64(keysPerPool+10*perSecond) || pool.Keys < keysPerPool*7/10 {

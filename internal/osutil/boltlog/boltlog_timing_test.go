@@ -4,13 +4,14 @@ import (
 	"fmt"
 	"io"
 	"path/filepath"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // BenchmarkStore appends one entry at a time and compares CPU time and bytes written with
@@ -22,7 +23,7 @@ func BenchmarkStore(b *testing.B) {
 				s := benchLog(b, name)
 				data := make([]byte, size)
 				b.SetBytes(int64(size))
-				used := cpuTime(b)
+				used := testutil.CPUTime()
 				index := uint64(0)
 				for b.Loop() {
 					index++
@@ -31,7 +32,7 @@ func BenchmarkStore(b *testing.B) {
 						b.Fatal(err)
 					}
 				}
-				b.ReportMetric(float64((cpuTime(b)-used).Nanoseconds())/float64(b.N), "cpu-ns/op")
+				b.ReportMetric(float64((testutil.CPUTime()-used).Nanoseconds())/float64(b.N), "cpu-ns/op")
 			})
 		}
 	}
@@ -56,14 +57,14 @@ func BenchmarkStore_Delete(b *testing.B) {
 					b.Fatal(err)
 				}
 			}
-			used := cpuTime(b)
+			used := testutil.CPUTime()
 			b.ResetTimer()
 			for i := range uint64(b.N) {
 				if err := s.DeleteRange(i*deleteStep+1, (i+1)*deleteStep); err != nil {
 					b.Fatal(err)
 				}
 			}
-			b.ReportMetric(float64((cpuTime(b)-used).Nanoseconds())/float64(b.N), "cpu-ns/op")
+			b.ReportMetric(float64((testutil.CPUTime()-used).Nanoseconds())/float64(b.N), "cpu-ns/op")
 		})
 	}
 }
@@ -82,13 +83,4 @@ func benchLog(b *testing.B, name string) (s raft.LogStore) {
 	}
 	b.Cleanup(func() { s.(io.Closer).Close() })
 	return s
-}
-
-// cpuTime returns the CPU time that this process has used.
-func cpuTime(b *testing.B) time.Duration {
-	var u syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-		b.Fatal(err)
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

@@ -4,11 +4,11 @@ import (
 	"fmt"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // BenchmarkLeader measures the leader's CPU time per chunk, with one router, one server and 8 pods. Each second,
@@ -40,7 +40,7 @@ func BenchmarkLeader(b *testing.B) {
 	const perTick = 10
 	tick := time.NewTicker(perTick * time.Millisecond)
 	defer tick.Stop()
-	before := processCPUTime()
+	before := testutil.CPUTime()
 	i := 0
 	for b.Loop() {
 		evicted := next(i - 6400)
@@ -52,7 +52,7 @@ func BenchmarkLeader(b *testing.B) {
 		}
 	}
 	b.StopTimer()
-	b.ReportMetric(float64((processCPUTime()-before).Microseconds())/float64(i), "cpu-µs/chunk")
+	b.ReportMetric(float64((testutil.CPUTime()-before).Microseconds())/float64(i), "cpu-µs/chunk")
 	b.ReportMetric(float64(p.Status().Bytes)/float64(i), "bytes/chunk")
 }
 
@@ -66,11 +66,3 @@ var packedTokens = func() []byte {
 	}
 	return b
 }()
-
-func processCPUTime() time.Duration {
-	var u syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-		panic(err)
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
-}

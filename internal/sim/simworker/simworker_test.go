@@ -113,8 +113,6 @@ func tokens(from, n int) []int64 {
 	return out
 }
 
-func ptr[T any](v T) *T { return &v }
-
 // command sends a frame to a worker's port, as a controller does. It returns the response, both decoded and raw.
 func command(t *testing.T, w *simworker.Worker, kind zmq.Type, frame []byte,
 	wait time.Duration) (lmcache.Message, []byte, error) {
@@ -198,7 +196,7 @@ func TestWorker_Keep(t *testing.T) {
 	a.Store(kept)
 	promptTokens := lmcache.TokensOf(kept...)
 	do(t, a, &lmcache.MoveWorkerMsg{WorkerEventID: "e", OldPosition: simworker.LocalCPU,
-		NewPosition: [2]string{*b.PeerInitURL(), simworker.LocalCPU}, Tokens: &promptTokens, Copy: ptr(true)})
+		NewPosition: [2]string{*b.PeerInitURL(), simworker.LocalCPU}, Tokens: &promptTokens, Copy: new(true)})
 	for _, w := range []*simworker.Worker{a, b} {
 		for i := range 10 {
 			w.Store(tokens(5000*(i+1), 2*256))
@@ -234,7 +232,7 @@ func TestWorker_Commands(t *testing.T) {
 			NewPosition: [2]string{url, simworker.LocalCPU}, Tokens: tokens}
 	}
 	copyToB := move(b, &promptTokens)
-	copyToB.Copy = ptr(true)
+	copyToB.Copy = new(true)
 	moveToDisk := move(b, &promptTokens)
 	moveToDisk.NewPosition[1] = simworker.LocalDisk
 
@@ -277,7 +275,7 @@ func TestWorker_Commands(t *testing.T) {
 		{
 			name:    "move",
 			worker:  a,
-			command: move(b, ptr(promptTokens[:600])),
+			command: move(b, new(promptTokens[:600])),
 			want:    &lmcache.MoveWorkerRetMsg{NumTokens: 512},
 			wantOnA: 2, wantOnB: 2,
 		},

@@ -4,12 +4,12 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"runtime"
 	"slices"
 	"strconv"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 const allTiers = routers.CPU | routers.Disk
@@ -456,13 +456,7 @@ func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
 // The publisher's share of the memory budget depends on this bound. It includes the 32-byte hash.
 func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
 	const numChunks, maxBytesPerChunk = 30_000, 115 // A larger tree would move its nodes off the heap.
-	liveHeap := func() int64 {
-		var stats runtime.MemStats
-		runtime.GC()
-		runtime.ReadMemStats(&stats)
-		return int64(stats.HeapAlloc)
-	}
-	before := liveHeap()
+	before := testutil.LiveHeap()
 	tree := NewLazy(testBlockSize, nil, nil)
 	v := NewView("s", allTiers, everyTier)
 	tree.Open(v)
@@ -474,7 +468,7 @@ func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
 		}
 		tree.Update([]routers.Chunk{c})
 	}
-	if got := (liveHeap() - before) / numChunks; got > maxBytesPerChunk {
+	if got := (testutil.LiveHeap() - before) / numChunks; got > maxBytesPerChunk {
 		t.Errorf("got %d bytes per chunk, want at most %d", got, maxBytesPerChunk)
 	}
 	if got := v.Published(); got != numChunks {
