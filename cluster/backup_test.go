@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -55,9 +56,9 @@ func startWithBackup(t *testing.T) (*simCluster, []byte) {
 		mustSubmit(t, follower, storeBatch("old", uint64(i+1), i*backupKeys/4, backupKeys/4))
 	}
 	reader, err := follower.Backup(t.Context())
-	must(t, err)
+	testutil.Must(t, err)
 	backup, err := io.ReadAll(reader)
-	must(t, err)
+	testutil.Must(t, err)
 	wantEqual(t, "bytes read", int64(len(backup)), reader.Size)
 	wantAtLeast(t, "backup size", reader.Size, 3*replaceStepBytes)
 	mustSubmit(t, follower, storeBatch("new", 5, 0, 10))
@@ -102,7 +103,7 @@ func TestReplaceState_IsAtomic(t *testing.T) {
 			}
 		}}
 		_, err := uploader.ReplaceState(t.Context(), upload)
-		must(t, err)
+		testutil.Must(t, err)
 		leader.start()
 		c.wantInstances(1)
 		mustSubmit(t, uploader, storeBatch("new", 6, 0, 10))
@@ -126,6 +127,6 @@ func TestReplaceState_AbandonedUploadTimesOut(t *testing.T) {
 		time.Sleep(replaceIdleTimeout + time.Second)
 		_, _, inProgress := follower.state.Replacing()
 		wantEqual(t, "upload in progress after the timeout", inProgress, false)
-		must(t, leader.Snapshot(t.Context()))
+		testutil.Must(t, leader.Snapshot(t.Context()))
 	})
 }

@@ -34,7 +34,7 @@ func openError(t *testing.T, o Options) error {
 
 func mustWrite(t *testing.T, path, text string) {
 	t.Helper()
-	must(t, os.WriteFile(path, []byte(text), 0o600))
+	testutil.Must(t, os.WriteFile(path, []byte(text), 0o600))
 }
 
 // populatedDir runs a node that applies some entries and takes the given number of snapshots. It returns the options to
@@ -49,7 +49,7 @@ func populatedDir(t *testing.T, store string, snapshots int) Options {
 		for range 40 {
 			mustPropose(t, n, "cmd:more")
 		}
-		must(t, n.Snapshot(context.Background()))
+		testutil.Must(t, n.Snapshot(context.Background()))
 	}
 	mustPropose(t, n, "cmd:last")
 	mustClose(t, n)
@@ -98,7 +98,7 @@ func TestOpen_RejectsUnusableDirectory(t *testing.T) {
 		}, `not "n2"`},
 		{"node id missing", func(t *testing.T, o *Options) {
 			*o = populatedDir(t, LogStoreBolt, 0)
-			must(t, os.Remove(filepath.Join(o.DataDir, disk.NodeIDFile)))
+			testutil.Must(t, os.Remove(filepath.Join(o.DataDir, disk.NodeIDFile)))
 		}, "--node-id"},
 		{"node id empty", func(t *testing.T, o *Options) {
 			*o = populatedDir(t, LogStoreBolt, 0)
@@ -141,7 +141,7 @@ func TestOpen_KeepsNodeID(t *testing.T) {
 // TestOpen_AcceptsFreshVolume tests that a directory that contains only lost+found counts as empty.
 func TestOpen_AcceptsFreshVolume(t *testing.T) {
 	o := testOptions(t, testutil.MemoryDir(t))
-	must(t, os.Mkdir(filepath.Join(o.DataDir, "lost+found"), 0o700))
+	testutil.Must(t, os.Mkdir(filepath.Join(o.DataDir, "lost+found"), 0o700))
 	mustClose(t, mustOpen(t, o))
 }
 
@@ -149,7 +149,7 @@ func TestOpen_AcceptsFreshVolume(t *testing.T) {
 func TestOpen_RemovesUnfinishedSnapshots(t *testing.T) {
 	o := populatedDir(t, LogStoreBolt, 1)
 	tmp := filepath.Join(o.DataDir, disk.SnapshotDir, "3-90-1700000000000.tmp")
-	must(t, os.MkdirAll(tmp, 0o700))
+	testutil.Must(t, os.MkdirAll(tmp, 0o700))
 	mustWrite(t, filepath.Join(tmp, "state.bin"), "half")
 	n := mustOpen(t, o)
 	if _, err := os.Stat(tmp); !errors.Is(err, os.ErrNotExist) {
@@ -166,16 +166,16 @@ func TestOpen_RejectsDamagedLog(t *testing.T) {
 		return func(t *testing.T, o Options) {
 			path := filepath.Join(o.DataDir, name)
 			b, err := os.ReadFile(path)
-			must(t, err)
-			must(t, os.WriteFile(path, change(b), 0o600))
+			testutil.Must(t, err)
+			testutil.Must(t, os.WriteFile(path, change(b), 0o600))
 		}
 	}
 	editLogBucket := func(f func(logs *bbolt.Bucket) error) func(*testing.T, Options) {
 		return func(t *testing.T, o Options) {
 			db, err := bbolt.Open(filepath.Join(o.DataDir, disk.BoltFile), 0o600, &bbolt.Options{NoFreelistSync: true})
-			must(t, err)
-			must(t, db.Update(func(tx *bbolt.Tx) error { return f(tx.Bucket([]byte("logs"))) }))
-			must(t, db.Close())
+			testutil.Must(t, err)
+			testutil.Must(t, db.Update(func(tx *bbolt.Tx) error { return f(tx.Bucket([]byte("logs"))) }))
+			testutil.Must(t, db.Close())
 		}
 	}
 	key := func(i uint64) []byte { return binary.BigEndian.AppendUint64(nil, i<<8) } // key of an entry's first piece
@@ -189,7 +189,7 @@ func TestOpen_RejectsDamagedLog(t *testing.T) {
 		{"truncated", LogStoreBolt, editFile(disk.BoltFile, func(b []byte) []byte { return b[:3*os.Getpagesize()] })},
 		{"empty", LogStoreBolt, editFile(disk.BoltFile, func([]byte) []byte { return nil })},
 		{"deleted", LogStoreBolt, func(t *testing.T, o Options) {
-			must(t, os.Remove(filepath.Join(o.DataDir, disk.BoltFile)))
+			testutil.Must(t, os.Remove(filepath.Join(o.DataDir, disk.BoltFile)))
 		}},
 		{"pages overwritten", LogStoreBolt, editFile(disk.BoltFile, func(b []byte) []byte {
 			clear(b[2*os.Getpagesize() : 8*os.Getpagesize()])
@@ -227,8 +227,8 @@ func TestOpen_RejectsDamagedLog(t *testing.T) {
 			}
 			// The failed Open must have released the directory's lock.
 			d, err := disk.Open(o.DataDir, o.NodeID, o.LogStore, testLogger(t))
-			must(t, err)
-			must(t, d.Release())
+			testutil.Must(t, err)
+			testutil.Must(t, d.Release())
 		})
 	}
 }
@@ -239,7 +239,7 @@ func TestOpen_DetectsLostEntriesOrVote(t *testing.T) {
 	deleteBucket := func(bucket string) func(*testing.T, Options) {
 		return func(t *testing.T, o Options) {
 			db, err := bbolt.Open(filepath.Join(o.DataDir, disk.BoltFile), 0o600, &bbolt.Options{NoFreelistSync: true})
-			must(t, err)
+			testutil.Must(t, err)
 			if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return tx.DeleteBucket([]byte(bucket)) }),
 				db.Close()); err != nil {
 				t.Fatal(err)
@@ -259,7 +259,7 @@ func TestOpen_DetectsLostEntriesOrVote(t *testing.T) {
 				t.Fatalf("got segments %v, %v, want at least one", files, err)
 			}
 			for _, f := range files {
-				must(t, os.Remove(f))
+				testutil.Must(t, os.Remove(f))
 			}
 		}, true},
 	} {
@@ -284,16 +284,16 @@ func TestOpen_DetectsLostEntriesOrVote(t *testing.T) {
 func listSnapshots(t *testing.T, dir string) []string {
 	t.Helper()
 	list, err := filepath.Glob(filepath.Join(dir, disk.SnapshotDir, "*-*-*"))
-	must(t, err)
+	testutil.Must(t, err)
 	return list
 }
 
 func corruptFile(t *testing.T, path string) {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	must(t, err)
+	testutil.Must(t, err)
 	b[len(b)/2] ^= 0x20
-	must(t, os.WriteFile(path, b, 0o600))
+	testutil.Must(t, os.WriteFile(path, b, 0o600))
 }
 
 // compactLog deletes the entries that a snapshot covers from a bolt log.
@@ -304,12 +304,12 @@ func compactLog(t *testing.T, dir, snapshot string) {
 		t.Fatal(err)
 	}
 	s, err := boltlog.Open(filepath.Join(dir, disk.BoltFile), false)
-	must(t, err)
+	testutil.Must(t, err)
 	first, err := s.FirstIndex()
 	if err == nil {
 		err = s.DeleteRange(first, index)
 	}
-	must(t, errors.Join(err, s.Close()))
+	testutil.Must(t, errors.Join(err, s.Close()))
 }
 
 // TestOpen_DamagedSnapshots tests that a node falls back to an older snapshot if the log continues from it, and fails
@@ -322,7 +322,7 @@ func TestOpen_DamagedSnapshots(t *testing.T) {
 		n := mustOpen(t, o)
 		for range 2 {
 			mustPropose(t, n, "cmd:more")
-			must(t, n.Snapshot(context.Background()))
+			testutil.Must(t, n.Snapshot(context.Background()))
 		}
 		mustPropose(t, n, "cmd:last")
 		mustClose(t, n)

@@ -24,7 +24,7 @@ func TestDetach_TurnsCopyIntoNewCluster(t *testing.T) {
 
 		c.close("n3")
 		c.dirs["copy"] = testutil.MemoryDir(t)
-		must(t, os.CopyFS(c.dirs["copy"], os.DirFS(c.dirs["n3"])))
+		testutil.Must(t, os.CopyFS(c.dirs["copy"], os.DirFS(c.dirs["n3"])))
 		c.open("n3", "n1", "n2", "n3")
 		c.waitMembers()
 		openCopy := func() *Node {
@@ -37,7 +37,7 @@ func TestDetach_TurnsCopyIntoNewCluster(t *testing.T) {
 		mustClose(t, rejected)
 
 		newID, err := Detach(c.dirs["copy"])
-		must(t, err)
+		testutil.Must(t, err)
 		detached := openCopy()
 		waitFor(t, "ready", detached.Ready)
 		if got := detached.Identity().ClusterID; got != newID || got == realClusterID {

@@ -6,6 +6,8 @@ import (
 	"net/http/httptest"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestForwardedRequest_RejectedAfterSenderDeadline tests that the leader does not execute a forwarded request that
@@ -25,9 +27,9 @@ func TestForwardedRequest_RejectedAfterSenderDeadline(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			r, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://leader/rest/forget", nil)
-			must(t, err)
+			testutil.Must(t, err)
 			response, err := follower.LeaderTransport().RoundTrip(r)
-			must(t, err)
+			testutil.Must(t, err)
 			response.Body.Close()
 			if response.StatusCode != http.StatusOK {
 				t.Fatalf("a request without latency: got status %d, want 200", response.StatusCode)
@@ -39,9 +41,9 @@ func TestForwardedRequest_RejectedAfterSenderDeadline(t *testing.T) {
 			r := httptest.NewRequest(http.MethodPost, "http://leader/rest/forget", nil)
 			r.RequestURI, r.Header = "", header
 			to, err := follower.leaderTarget()
-			must(t, err)
+			testutil.Must(t, err)
 			response, err := follower.port.Forward(r, to)
-			must(t, err)
+			testutil.Must(t, err)
 			response.Body.Close()
 			executed = len(received) > 0
 			if executed {
@@ -69,7 +71,7 @@ func TestForwardedRequest_RejectedAfterSenderDeadline(t *testing.T) {
 		}
 
 		header := forward(time.Minute)
-		must(t, leader.Transfer(t.Context(), c.followers()[1].NodeID()))
+		testutil.Must(t, leader.Transfer(t.Context(), c.followers()[1].NodeID()))
 		time.Sleep(time.Second)
 		if deliver(header) {
 			t.Error("request from the previous term: got executed, want rejected")

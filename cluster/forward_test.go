@@ -13,13 +13,14 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 func mustSubmit(t *testing.T, n *simNode, entry []byte) Applied {
 	t.Helper()
 	applied, err := n.Submit(testContext(t), entry)
-	must(t, err)
+	testutil.Must(t, err)
 	return applied
 }
 
@@ -48,7 +49,7 @@ func TestSubmit_SameOnEveryReplica(t *testing.T) {
 				t.Errorf("%s: got %+v for a repeated batch, want a duplicate at a later index", n.id, second)
 			}
 			for _, other := range c.nodes() {
-				must(t, other.state.WaitApplied(testContext(t), first.Index))
+				testutil.Must(t, other.state.WaitApplied(testContext(t), first.Index))
 				_, ok := other.state.Registry().Worker(registry.WorkerRef{Instance: "vllm-0", Worker: int64(i)})
 				wantEqual(t, "worker is registered on "+other.id, ok, true)
 			}
@@ -140,9 +141,9 @@ func TestSubmit_ExactlyOnceAcrossTransfers(t *testing.T) {
 	wg.Wait()
 	leader := c.waitLeader()
 	a, err := leader.Propose(testContext(t), noopEntry())
-	must(t, err)
+	testutil.Must(t, err)
 	for _, n := range c.nodes() {
-		must(t, n.machine.WaitApplied(testContext(t), a.Index))
+		testutil.Must(t, n.machine.WaitApplied(testContext(t), a.Index))
 		for i, s := range streams {
 			loc, ok := locationInfo(n.opts.FSM.(*fsm.FSM).Registry(), s)
 			if !ok || loc.NextSeq != acked[i] || loc.Keys != acked[i] || loc.Gaps != 0 || loc.Lossy {
@@ -222,7 +223,7 @@ func TestSubmit_LeaderCrashes(t *testing.T) {
 func TestAppliedEncoding(t *testing.T) {
 	want := Applied{Index: 7, Result: fsm.BatchResult{Duplicate: true}}
 	b, err := encodeApplied(want)
-	must(t, err)
+	testutil.Must(t, err)
 	got, err := decodeApplied(b)
 	if res, ok := got.Result.(fsm.BatchResult); err != nil || got.Index != 7 || !ok || !res.Duplicate {
 		t.Errorf("got %+v, %v, want a duplicate at index 7", got, err)
@@ -255,7 +256,7 @@ func TestAskLeader(t *testing.T) {
 		leader, follower, ctx := c.waitLeader(), c.followers()[0], testContext(t)
 
 		body, err := follower.AskLeader(ctx, "/rest/echo", []byte("body"))
-		must(t, err)
+		testutil.Must(t, err)
 		wantEqual(t, "response", string(body), "POST /rest/echo body")
 		_, err = follower.AskLeader(ctx, "/rest/fail", nil)
 		e, ok := errors.AsType[*PeerError](err)
@@ -266,11 +267,11 @@ func TestAskLeader(t *testing.T) {
 		wantError(t, "AskLeader on the leader", err, ErrIsLeader)
 
 		req, err := http.NewRequestWithContext(ctx, "DELETE", "http://any/rest/x?y=z", strings.NewReader("body"))
-		must(t, err)
+		testutil.Must(t, err)
 		resp, err := (&http.Client{Transport: follower.LeaderTransport()}).Do(req)
-		must(t, err)
+		testutil.Must(t, err)
 		body, err = io.ReadAll(resp.Body)
-		must(t, errors.Join(err, resp.Body.Close()))
+		testutil.Must(t, errors.Join(err, resp.Body.Close()))
 		wantEqual(t, "response", string(body), "DELETE /rest/x?y=z body")
 		wantEqual(t, "response has the handler's header", resp.Header.Get("Seen-Host") != "", true)
 		_, err = leader.LeaderTransport().RoundTrip(req)
@@ -292,7 +293,7 @@ func TestLeaderTransport_LeaderIsolated(t *testing.T) {
 		}})
 		leader, follower := c.waitLeader(), c.followers()[0]
 		r, err := http.NewRequest(http.MethodPost, "http://x/rest/move", strings.NewReader("{}"))
-		must(t, err)
+		testutil.Must(t, err)
 		got := make(chan error, 1)
 		go func() {
 			_, err := follower.LeaderTransport().RoundTrip(r)

@@ -31,11 +31,11 @@ func TestClusterID_SingleNode(t *testing.T) {
 	}
 	first := start()
 	wantEqual(t, "cluster ID after a restart", start(), first)
-	must(t, os.Remove(file))
+	testutil.Must(t, os.Remove(file))
 	if got := start(); got == first {
 		t.Errorf("after deleting the file: got the old ID %q, want a new one", first)
 	}
-	must(t, os.WriteFile(file, []byte("no id\n"), 0o600))
+	testutil.Must(t, os.WriteFile(file, []byte("no id\n"), 0o600))
 	wantError(t, "Open with a malformed ID", openError(t, o), ErrDataDir, disk.ClusterIDFile)
 }
 
@@ -44,8 +44,8 @@ func TestClusterID_SingleNode(t *testing.T) {
 func TestClusterID_PreventsBootstrap(t *testing.T) {
 	o := testOptions(t, testutil.MemoryDir(t))
 	dir, err := disk.Open(o.DataDir, o.NodeID, LogStoreBolt, testLogger(t))
-	must(t, err)
-	must(t, errors.Join(dir.Write(disk.ClusterIDFile, "c"), dir.Release()))
+	testutil.Must(t, err)
+	testutil.Must(t, errors.Join(dir.Write(disk.ClusterIDFile, "c"), dir.Release()))
 	n := mustOpen(t, o)
 	if s := n.configuration().Servers; len(s) != 0 || n.Identity().ClusterID != "c" {
 		t.Errorf("got members %v in cluster %q, want none in \"c\"", s, n.Identity().ClusterID)

@@ -3,6 +3,8 @@ package cluster
 import (
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestJoin_AdviceFixesTheError tests that a replica that was started with the wrong flags can join after a restart with
@@ -79,7 +81,7 @@ func TestJoin_LeaderWithALoopbackAddress(t *testing.T) {
 		n1.advertise = ""
 		n1.start()
 		_, err = c.waitLeader().Join(t.Context(), joinRequest(n2))
-		must(t, err)
+		testutil.Must(t, err)
 		c.waitMembers(n1, n2)
 	})
 }
@@ -93,7 +95,7 @@ func TestJoin_LoopbackAddressThatTheReplicaCanReach(t *testing.T) {
 		n1.hostname = "localhost" // an ordinary host in the simulated network
 		c.startAll()
 		_, err := c.waitLeader().Join(t.Context(), joinRequest(n2))
-		must(t, err)
+		testutil.Must(t, err)
 		c.waitMembers(n1, n2)
 	})
 }
@@ -112,7 +114,7 @@ func TestJoin_WaitsForThePeerPortToOpen(t *testing.T) {
 		}()
 		time.Sleep(time.Second)
 		n4.start()
-		must(t, <-joined)
+		testutil.Must(t, <-joined)
 		c.waitMembers(n1, n2, n3, n4)
 	})
 }

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestJoin_UnderLoad tests that a replica joins as a non-voter and is then promoted, without an election or lost
@@ -89,7 +91,7 @@ func TestJoin_NonVoter(t *testing.T) {
 		time.Sleep(8 * time.Second)
 		n4.stop()
 		n4.start()
-		must(t, c.waitLeader().Transfer(t.Context(), ""))
+		testutil.Must(t, c.waitLeader().Transfer(t.Context(), ""))
 		time.Sleep(8 * time.Second)
 		wantEqual(t, "suffrage", c.waitLeader().suffrageOf("n4"), raft.Nonvoter)
 		wantError(t, "Ready of the non-voter", n4.node().Ready(), nil)
@@ -364,7 +366,7 @@ func TestMembership_RandomChanges(t *testing.T) {
 				r.crash()
 				time.Sleep(c.randomDuration(3 * time.Second))
 				if err := r.tryStart(); !errors.Is(err, ErrRemoved) {
-					must(t, err)
+					testutil.Must(t, err)
 				}
 			case 3:
 				if to := active[c.rand.IntN(len(active))]; to != r {

@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestSim_AllReplicasChangeAddress tests that replicas that all restart with their data at different addresses, like
@@ -55,7 +57,7 @@ func TestSim_MemberReturnsToItsAddress(t *testing.T) {
 				c := newSim(t, simOptions{fakeFSM: true})
 				n1, n2, n3 := c.bootstrapThree()
 				transferTo := func(id string) {
-					must(t, c.waitLeader().Transfer(t.Context(), id))
+					testutil.Must(t, c.waitLeader().Transfer(t.Context(), id))
 					c.waitLeaderAmong(c.replica(id))
 				}
 				n1.stop()

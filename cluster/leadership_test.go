@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestLeaderTasks_RunOncePerTerm tests that leader tasks start after the first entry of their term is applied, and stop
@@ -42,7 +44,7 @@ func TestLeaderTasks_RunOncePerTerm(t *testing.T) {
 			leader := c.waitLeader()
 			waitUntil(t, "both tasks run", func() bool { return running[leader.id].Load() == 2 })
 			if round%2 == 0 {
-				must(t, leader.Transfer(t.Context(), ""))
+				testutil.Must(t, leader.Transfer(t.Context(), ""))
 			} else {
 				c.isolate(leader.id)
 				waitUntil(t, "the leader steps down", func() bool { return !leader.IsLeader() })
@@ -83,9 +85,9 @@ func TestLeaderTasks_NextTermWaitsForPrevious(t *testing.T) {
 		waitUntil(t, "the task runs", func() bool { return running[a.id].Load() == 1 })
 
 		start := time.Now()
-		must(t, a.Transfer(t.Context(), b.id))
+		testutil.Must(t, a.Transfer(t.Context(), b.id))
 		waitUntil(t, "b leads", b.IsLeader)
-		must(t, b.Transfer(t.Context(), a.id))
+		testutil.Must(t, b.Transfer(t.Context(), a.id))
 		waitUntil(t, "a is re-elected", func() bool { return a.raft().State() == raft.Leader })
 		wantAtMost(t, "time until the re-election", time.Since(start), stopTime/2)
 		waitUntil(t, "the task restarts", func() bool { return starts[a.id].Load() == 2 })

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // waitRemoved waits until the replica has noticed its removal, stops it, and checks that it cannot restart with its old
@@ -35,7 +36,7 @@ func TestLeave_Follower(t *testing.T) {
 		time.Sleep(time.Second)
 		wantError(t, "Leave on a follower", leaving.node().Leave(t.Context(), leaving.id, false), ErrNotLeader)
 
-		must(t, leader.node().Leave(t.Context(), leaving.id, false))
+		testutil.Must(t, leader.node().Leave(t.Context(), leaving.id, false))
 		leaving.waitRemoved()
 		c.waitMembers(leader, other)
 		err := leader.node().Leave(t.Context(), leaving.id, false)
@@ -59,7 +60,7 @@ func TestLeave_Leader(t *testing.T) {
 		stop := c.startProposing()
 		time.Sleep(time.Second)
 		begin := time.Now()
-		must(t, leader.node().Leave(t.Context(), leader.id, false))
+		testutil.Must(t, leader.node().Leave(t.Context(), leader.id, false))
 		wantAtMost(t, "duration of Leave", time.Since(begin), time.Second)
 		c.waitLeaderAmong(followers...)
 		leader.waitRemoved()
@@ -68,7 +69,7 @@ func TestLeave_Leader(t *testing.T) {
 
 		leader = c.waitLeaderAmong(followers...)
 		last := except(followers, leader)[0]
-		must(t, leader.node().Leave(t.Context(), leader.id, false))
+		testutil.Must(t, leader.node().Leave(t.Context(), leader.id, false))
 		leader.waitRemoved()
 		c.waitMembers(last)
 		for _, force := range []bool{false, true} {
@@ -102,7 +103,7 @@ func TestLeave_NotifiesAtOnce(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), tt.timeout)
 				defer cancel()
 				if err := leader.node().Leave(ctx, leaving.id, false); ctx.Err() == nil {
-					must(t, err)
+					testutil.Must(t, err)
 				}
 				wantError(t, "fatal error", leaving.waitFatal(200*time.Millisecond), ErrRemoved)
 			})
@@ -117,7 +118,7 @@ func TestLeave_ForwardsUntilClosed(t *testing.T) {
 		c := newSim(t, simOptions{})
 		c.bootstrapThree()
 		leaving := c.waitLeader().replica
-		must(t, leaving.node().Leave(t.Context(), leaving.id, false))
+		testutil.Must(t, leaving.node().Leave(t.Context(), leaving.id, false))
 		wantError(t, "fatal error", leaving.waitFatal(time.Second), ErrRemoved)
 		for number := range uint64(5) {
 			mustSubmit(t, leaving.node(), registerBatch(1, number+1, 0))
@@ -140,7 +141,7 @@ func TestLeave_PreservesQuorum(t *testing.T) {
 		wantError(t, "Leave of the running follower", err, ErrQuorum, down.id, down.addr(), "force")
 		wantError(t, "Leave of the leader", leader.node().Leave(t.Context(), leader.id, false), ErrQuorum, down.id)
 		wantEqual(t, "IsLeader after the rejected Leave", leader.node().IsLeader(), true)
-		must(t, leader.node().Leave(t.Context(), down.id, false))
+		testutil.Must(t, leader.node().Leave(t.Context(), down.id, false))
 		c.waitMembers(leader, up)
 		// The removed replica learns of its removal when it restarts.
 		down.start()
@@ -192,7 +193,7 @@ func TestLeave_NonVoter(t *testing.T) {
 			t.Fatal(err)
 		}
 		waitFor(t, "member", n4.node().Ready)
-		must(t, c.waitLeader().Leave(t.Context(), "n4", false))
+		testutil.Must(t, c.waitLeader().Leave(t.Context(), "n4", false))
 		n4.waitRemoved()
 		c.waitMembers(n1, n2, n3)
 	})
@@ -208,7 +209,7 @@ func TestLeave_WhileReplicaIsDown(t *testing.T) {
 		n4 := c.addEmpty("n4", 1, "n1", "n2").start()
 		waitFor(t, "ready", n4.node().Ready)
 		time.Sleep(10 * time.Second)
-		must(t, c.waitLeader().Leave(t.Context(), "n3", false))
+		testutil.Must(t, c.waitLeader().Leave(t.Context(), "n3", false))
 		c.waitMembers(n1, n2, n4)
 		if err := c.waitLeader().Transfer(t.Context(), "n4"); err != nil && c.waitLeader().replica != n4 {
 			t.Fatal(err)
@@ -257,7 +258,7 @@ func TestLeave_RecordsRemoval(t *testing.T) {
 		n1, n2, n3 := c.bootstrapThree()
 		leader := c.waitLeader().replica
 		follower := except([]*simReplica{n1, n2, n3}, leader)[0]
-		must(t, leader.node().Leave(t.Context(), follower.id, false))
+		testutil.Must(t, leader.node().Leave(t.Context(), follower.id, false))
 		follower.waitRemoved()
 		wantContains(t, "removal file", follower.disk.file("removed"), leader.id, leader.node().Identity().ClusterID)
 	})

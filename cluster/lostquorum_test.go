@@ -28,7 +28,7 @@ func stoppedCluster(t *testing.T, store string) (c *realCluster, commands []stri
 		mustPropose(t, c.waitLeader(), commands[i])
 		if i == 40 {
 			for _, n := range c.nodes() {
-				must(t, n.Snapshot(t.Context()))
+				testutil.Must(t, n.Snapshot(t.Context()))
 			}
 		}
 	}

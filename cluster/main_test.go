@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -109,13 +110,6 @@ func waitUntil(t testing.TB, what string, condition func() bool) {
 	})
 }
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func mustMarshal(v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
@@ -135,13 +129,13 @@ func mustPropose(t testing.TB, n testNode, command string) Applied {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	applied, err := n.Propose(ctx, []byte(command))
-	must(t, err)
+	testutil.Must(t, err)
 	return applied
 }
 
 func mustClose(t testing.TB, n testNode) {
 	t.Helper()
-	must(t, n.Close(testContext(t)))
+	testutil.Must(t, n.Close(testContext(t)))
 }
 
 func wantEqual[T comparable](t testing.TB, what string, got, want T) {

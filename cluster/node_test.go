@@ -93,7 +93,7 @@ func TestNode_RestartsFromSnapshot(t *testing.T) {
 	// Take two snapshots, because on a slow machine the first may retain the whole log.
 	for range 2 {
 		propose(40)
-		must(t, n.Snapshot(testContext(t)))
+		testutil.Must(t, n.Snapshot(testContext(t)))
 		snapshotIndex = n.Status().LastSnapshotIndex
 		if snapshotIndex == 0 || snapshotIndex > n.Status().AppliedIndex {
 			t.Fatalf("got snapshot index %d, want 1 to %d", snapshotIndex, n.Status().AppliedIndex)
@@ -112,7 +112,7 @@ func TestNode_RestartsFromSnapshot(t *testing.T) {
 	wantEqual(t, "snapshot index after the restart", n.Status().LastSnapshotIndex, snapshotIndex)
 	waitFor(t, "ready", n.Ready)
 	wantCommands(t, state, want...)
-	must(t, n.Snapshot(testContext(t)))
+	testutil.Must(t, n.Snapshot(testContext(t)))
 	mustClose(t, n)
 }
 
@@ -164,7 +164,7 @@ func TestNode_RealStateMachine(t *testing.T) {
 	b := fsm.NewBatch(registry.SessionID{1})
 	b.Register(registry.Registration{WorkerRef: w, IP: "10.0.0.1", Port: 8000})
 	a, err := n.Propose(testContext(t), b.Encode(1, now()))
-	must(t, err)
+	testutil.Must(t, err)
 	if res, ok := a.Result.(fsm.BatchResult); !ok || len(res.Records) != 1 || res.Duplicate {
 		t.Errorf("got result %+v, want one record", a.Result)
 	}
@@ -174,7 +174,7 @@ func TestNode_RealStateMachine(t *testing.T) {
 	if _, err := n.Propose(testContext(t), fsm.EncodeCreateEvent(long)); !errors.Is(err, ErrInvalid) {
 		t.Errorf("location of %d bytes: got %v, want ErrInvalid", fsm.MaxName+1, err)
 	}
-	must(t, n.Snapshot(testContext(t)))
+	testutil.Must(t, n.Snapshot(testContext(t)))
 	if _, err := n.Read(testContext(t), Read{Consistency: Linearizable}); err != nil {
 		t.Fatal(err)
 	}
@@ -283,7 +283,7 @@ func TestClose_IsIdempotent(t *testing.T) {
 // TestOpen_PortInUse tests that Open names the flag if the peer port is taken, and releases the data directory.
 func TestOpen_PortInUse(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testutil.Must(t, err)
 	defer l.Close()
 	o := testOptions(t, testutil.MemoryDir(t))
 	o.PeerAddr = l.Addr().String()

@@ -21,7 +21,7 @@ import (
 func startPeerPort(t testing.TB, id, cluster string, net Network, addr string, setup ...func(*peer.Port)) *peer.Port {
 	t.Helper()
 	p, err := peer.Listen(context.Background(), peer.Config{Network: net, Listen: addr, Log: hclog.NewNullLogger()})
-	must(t, err)
+	testutil.Must(t, err)
 	t.Cleanup(func() { _ = p.Close() })
 	for _, f := range setup {
 		f(p)
@@ -41,7 +41,7 @@ func TestNode_Identity(t *testing.T) {
 		n1, n2 := c.nodes()[0], c.nodes()[1]
 		want := Identity{NodeID: "n2", PeerAddr: "n2:9400", URL: "http://n2:9000", ClusterID: simClusterID}
 		got, err := n1.membership.Describe(t.Context(), peer.Target{ID: "n2", Addr: "n2:9400"})
-		must(t, err)
+		testutil.Must(t, err)
 		wantEqual(t, "identity seen by a peer", got.Identity, want)
 		wantEqual(t, "local identity", n2.Identity(), want)
 	})
@@ -93,7 +93,7 @@ func TestPeerTLS_RejectsInvalidFiles(t *testing.T) {
 	ca, other := testcert.New(t, "peers"), testcert.New(t, "others")
 	good := issueCert(ca)
 	empty := filepath.Join(testutil.MemoryDir(t), "empty")
-	must(t, os.WriteFile(empty, nil, 0o600))
+	testutil.Must(t, os.WriteFile(empty, nil, 0o600))
 	for _, tt := range []struct {
 		name  string
 		files PeerTLS
@@ -153,11 +153,11 @@ func TestPeerTLS_WaitsForValidCertificate(t *testing.T) {
 				wantWaiting()
 				if tt.replace {
 					renewed := issueCert(ca)
-					must(t, os.Rename(renewed.Cert, o.PeerTLS.Cert))
+					testutil.Must(t, os.Rename(renewed.Cert, o.PeerTLS.Cert))
 					wantWaiting() // The key does not match yet.
-					must(t, os.Rename(renewed.Key, o.PeerTLS.Key))
+					testutil.Must(t, os.Rename(renewed.Key, o.PeerTLS.Key))
 				}
-				must(t, <-started)
+				testutil.Must(t, <-started)
 				waitFor(t, "ready", n.Ready)
 				mustClose(t, n)
 				wantContains(t, "log", log.String(), "waiting for a valid peer certificate", o.PeerTLS.Cert)

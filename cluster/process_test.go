@@ -51,8 +51,8 @@ func startChild(t *testing.T, dir, store string) (*exec.Cmd, *bufio.Scanner) {
 	cmd.Env = append(os.Environ(), "CLUSTER_CHILD_DIR="+dir, "CLUSTER_CHILD_STORE="+store)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
-	must(t, err)
-	must(t, cmd.Start())
+	testutil.Must(t, err)
+	testutil.Must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	return cmd, bufio.NewScanner(out)
 }
@@ -74,7 +74,7 @@ func TestProcess_KilledUnderLoad(t *testing.T) {
 					acked[out.Text()] = true
 					seen++
 					if seen == killAfter {
-						must(t, cmd.Process.Kill())
+						testutil.Must(t, cmd.Process.Kill())
 					}
 				}
 				if err := cmd.Wait(); err == nil || seen < killAfter {

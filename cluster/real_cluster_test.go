@@ -33,7 +33,7 @@ func testOptions(t testing.TB, dir string) Options {
 func mustOpen(t testing.TB, o Options) *Node {
 	t.Helper()
 	n, err := Open(testContext(t), o)
-	must(t, err)
+	testutil.Must(t, err)
 	t.Cleanup(func() { _ = n.Close(testContext(t)) })
 	return n
 }
@@ -69,15 +69,15 @@ func startRealCluster(t testing.TB, opts realOptions) *realCluster {
 	for _, id := range []string{"n1", "n2", "n3"} {
 		o := c.options(id).withDefaults()
 		res, err := openResources(t.Context(), o)
-		must(t, err)
-		must(t, res.dir.Write(disk.ClusterIDFile, realClusterID))
+		testutil.Must(t, err)
+		testutil.Must(t, res.dir.Write(disk.ClusterIDFile, realClusterID))
 		conf.Servers = append(conf.Servers, raft.Server{ID: raft.ServerID(id), Address: res.transport.LocalAddr()})
 		options, opened = append(options, o), append(opened, res)
 	}
 	for i, res := range opened {
 		res.bootstrap = conf
 		n := New()
-		must(t, n.start(options[i], res))
+		testutil.Must(t, n.start(options[i], res))
 		t.Cleanup(func() { _ = n.Close(testContext(t)) })
 		c.running[n.id] = n
 	}

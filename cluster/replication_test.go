@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestFollower_AppliesCommittedEntries tests that every replica applies a committed entry and knows the leader. A
@@ -73,7 +75,7 @@ func TestFollower_ReadyOnlyWhenCaughtUp(t *testing.T) {
 		time.Sleep(maxReadyStaleness)
 		wantContains(t, "Ready 6s behind", fmt.Sprint(follower.Ready()), " is 6")
 
-		must(t, leader.Transfer(t.Context(), other.id))
+		testutil.Must(t, leader.Transfer(t.Context(), other.id))
 		waitUntil(t, "the transfer completes", other.IsLeader)
 		time.Sleep(2 * reportRetryInterval)
 		want := fmt.Sprintf("applied index %d of ", follower.fake.Applied())

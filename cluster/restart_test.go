@@ -20,9 +20,9 @@ func TestRestart_ResumesInterruptedBootstrap(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
 				r := newSim(t, simOptions{fakeFSM: true}).addEmpty("n1", 1)
 				store := r.disk.open()
-				must(t, store.SetUint64(raftTermKey, 1))
+				testutil.Must(t, store.SetUint64(raftTermKey, 1))
 				if voted {
-					must(t, store.SetUint64(raftVoteKey, 1))
+					testutil.Must(t, store.SetUint64(raftVoteKey, 1))
 					wantEqual(t, "members", len(r.start().node().configuration().Servers), 0)
 					return
 				}
@@ -44,7 +44,7 @@ func TestRestart_FounderResumesInterruptedBootstrap(t *testing.T) {
 			r.disk.setFile(members.AttemptFile, string(newAttempt("c1", "n1", "n2", "n3")))
 		}
 		n1.disk.setFile(disk.ClusterIDFile, "c1")
-		must(t, n1.disk.open().SetUint64(raftTermKey, 1))
+		testutil.Must(t, n1.disk.open().SetUint64(raftTermKey, 1))
 		c.startAll()
 		c.waitMembers(n1, n2, n3)
 	})
@@ -57,7 +57,7 @@ func TestRestart_SnapshotWithoutLog(t *testing.T) {
 	restore := func() Options {
 		dir := NewDir{Path: testutil.MemoryDir(t), Index: 5, Term: backupTerm, Level: registry.Level1}
 		_, err := dir.Prepare(bytes.NewReader(mustMarshal(fakeSnapshot{Applied: 5, Commands: []string{"cmd:1"}})))
-		must(t, err)
+		testutil.Must(t, err)
 		return testOptions(t, dir.Path)
 	}
 
@@ -69,6 +69,6 @@ func TestRestart_SnapshotWithoutLog(t *testing.T) {
 	mustClose(t, n)
 
 	o = restore()
-	must(t, os.Remove(filepath.Join(o.DataDir, disk.RestoredFile)))
+	testutil.Must(t, os.Remove(filepath.Join(o.DataDir, disk.RestoredFile)))
 	wantError(t, "Open without the restore marker", openError(t, o), ErrDamaged, "the vote is of term 0")
 }

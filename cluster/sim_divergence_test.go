@@ -262,7 +262,7 @@ func TestSim_ErasureOutrunsTheAcknowledgment(t *testing.T) {
 							leader.replica.erase()
 						}
 					}
-					must(t, follower.state.WaitApplied(timeoutContext(t, time.Minute), last.Index))
+					testutil.Must(t, follower.state.WaitApplied(timeoutContext(t, time.Minute), last.Index))
 					follower.replica.erase()
 					c.net.Reset(follower.NodeID(), leader.NodeID())
 					c.heal()

@@ -3,6 +3,8 @@ package cluster
 import (
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestSim_LeaderChangesUnderLoad tests that transfers, leader crashes and rolling restarts lose no write, apply none
@@ -18,7 +20,7 @@ func TestSim_LeaderChangesUnderLoad(t *testing.T) {
 			longestStall := c.history.measureWriteStall()
 			from := c.waitLeader()
 			to := c.followers()[c.rand.IntN(2)]
-			must(t, from.Transfer(timeoutContext(t, 5*time.Second), to.id))
+			testutil.Must(t, from.Transfer(timeoutContext(t, 5*time.Second), to.id))
 			waitUntil(t, "the target leads", to.IsLeader)
 			time.Sleep(500 * time.Millisecond)
 			wantAtMost(t, "write stall during a transfer", longestStall(), 300*time.Millisecond)
@@ -74,7 +76,7 @@ func TestSim_SnapshotInstall(t *testing.T) {
 				r.crash()
 			}
 			lastIndex, err := follower.store.LastIndex()
-			must(t, err)
+			testutil.Must(t, err)
 			waitUntil(t, "the leader compacts its log", func() bool {
 				first, err := leader.store.FirstIndex()
 				return err == nil && first > lastIndex+50

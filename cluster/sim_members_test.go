@@ -107,7 +107,7 @@ func TestSim_JoinAndLeaveUnderLoad(t *testing.T) {
 				leaving = c.followers()[0]
 			}
 			r := leaving.replica
-			must(t, leader.Leave(timeoutContext(t, 30*time.Second), r.id, false))
+			testutil.Must(t, leader.Leave(timeoutContext(t, 30*time.Second), r.id, false))
 			r.waitRemoved()
 			c.waitVoters(3)
 

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // startNonVoters starts non-voters named r1, r2 and so on, and waits until they have joined.
@@ -72,7 +74,7 @@ func TestSim_NonVoters(t *testing.T) {
 			}
 		}
 		wantAtMost(t, "highest staleness", worst, 400*time.Millisecond)
-		must(t, c.checkNonVoters(nonVoters))
+		testutil.Must(t, c.checkNonVoters(nonVoters))
 
 		// Two of three voters are a quorum, although only two of five members are up.
 		longestStall := c.history.measureWriteStall()
@@ -138,7 +140,7 @@ func TestSim_DistantNonVoterFallsBehind(t *testing.T) {
 		for end := time.Now().Add(3 * time.Second); time.Now().Before(end); {
 			entry := noopEntry()
 			applied, err := leader.Propose(t.Context(), entry)
-			must(t, err)
+			testutil.Must(t, err)
 			c.history.recordAck(leader.id, entry, applied)
 		}
 		wantAtMost(t, "longest write stall", longestStall(), 50*time.Millisecond)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // timeWrite returns how long a write takes, including its retries, at whichever replica leads.
@@ -127,7 +128,7 @@ func TestSim_LaggingFollower(t *testing.T) {
 		slow.replica.disk.stallFor(2 * time.Second)
 		for end := time.Now().Add(40 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 			c.timeWrite()
-			must(t, errors.Join(healthy.Lagging(), c.waitLeader().Lagging()))
+			testutil.Must(t, errors.Join(healthy.Lagging(), c.waitLeader().Lagging()))
 		}
 		for range 20 {
 			time.Sleep(250 * time.Millisecond)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -73,7 +74,7 @@ func TestSim_LargePacketsAreLost(t *testing.T) {
 		forwarded := commitLargeBatch(t, stuck, 1)
 		for number := range uint64(13) { // Small entries of the same replica do not hide the large one.
 			_, err := stuck.Submit(testContext(t), registerBatch(2, number+1, 0))
-			must(t, err)
+			testutil.Must(t, err)
 			time.Sleep(time.Second)
 		}
 		wantStates("with a stuck follower", stuck, stuck)
@@ -87,8 +88,8 @@ func TestSim_LargePacketsAreLost(t *testing.T) {
 		}
 
 		limitWrites(0)
-		must(t, <-forwarded)
-		must(t, <-proposed)
+		testutil.Must(t, <-forwarded)
+		testutil.Must(t, <-proposed)
 		c.waitConverged()
 		time.Sleep(3 * time.Second)
 		wantStates("after the repair", nil, nil)
@@ -170,7 +171,7 @@ func TestSim_StatusAfterLeave(t *testing.T) {
 		leader, remaining, removed := c.waitLeader(), c.followers()[0], c.followers()[1]
 		c.replica(removed.NodeID()).stop()
 		time.Sleep(3 * reportInterval)
-		must(t, leader.Leave(testContext(t), removed.NodeID(), false))
+		testutil.Must(t, leader.Leave(testContext(t), removed.NodeID(), false))
 		nodes := remaining.Status().Nodes
 		wantEqual(t, "members", len(nodes), 2)
 		for _, node := range nodes {

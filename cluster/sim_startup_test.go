@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // waitFirstRead polls a node that has just started until it serves a read. It returns that read, and how long it took.
@@ -154,7 +155,7 @@ func TestRestart_CommitIndexOlderThanSnapshot(t *testing.T) {
 					waitCommand(t, survivor.node().fake, command)
 				}
 				commit("cmd:1")
-				must(t, survivor.node().Snapshot(t.Context()))
+				testutil.Must(t, survivor.node().Snapshot(t.Context()))
 				old := disk.EntryID{Index: survivor.node().snapshotIndex() - 1,
 					Term: survivor.node().raft().CurrentTerm()}
 				if entriesAfterSnapshot {

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 func snapshotEveryMiB(o *Options) { o.SnapshotBytes = 1 << 20 }
@@ -71,7 +73,7 @@ func TestSnapshotPolicy_BoundsWriteAmplification(t *testing.T) {
 			o.SnapshotBytes = defaults.SnapshotBytes / scale
 			o.FSM, o.Members = state, state.members
 		}})
-		must(t, n.Snapshot(context.Background()))
+		testutil.Must(t, n.Snapshot(context.Background()))
 		state.written.Store(0)
 		entry := strings.Repeat("y", 72) // about the size of a batch with one or two chunks
 		logBytes := 0
@@ -84,7 +86,7 @@ func TestSnapshotPolicy_BoundsWriteAmplification(t *testing.T) {
 		wantAtLeast(t, "snapshot bytes", state.written.Load(), 1)
 		wantAtMost(t, "snapshot bytes", state.written.Load(), 2*int64(logBytes))
 		first, err := n.store.FirstIndex()
-		must(t, err)
+		testutil.Must(t, err)
 		wantAtLeast(t, "first index", first, 2)
 	})
 }

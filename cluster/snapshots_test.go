@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestSnapshots_DurationIsRecorded tests that the metrics cover both requested and automatic snapshots.
@@ -20,7 +21,7 @@ func TestSnapshots_DurationIsRecorded(t *testing.T) {
 			o.FSM.(*fakeFSM).onPersist = func() { time.Sleep(3 * time.Second) }
 		}})
 		mustPropose(t, n, "cmd:1")
-		must(t, n.Snapshot(context.Background()))
+		testutil.Must(t, n.Snapshot(context.Background()))
 		if c := n.Counters(); c.SnapshotSeconds.Count != 1 || c.SnapshotSeconds.Sum != 3 ||
 			c.SnapshotSeconds.Buckets[2.5] != 0 || c.SnapshotSeconds.Buckets[5] != 1 || c.SnapshotFailures != 0 {
 			t.Errorf("after a requested snapshot: got %+v, want one of 3s and no failure", c)
@@ -108,7 +109,7 @@ func TestSnapshots_DueAfterSeveralRestarts(t *testing.T) {
 		c.waitMembers(n1, n2, n3)
 		mustPropose(t, c.waitLeader(), "cmd:"+strings.Repeat("a state that is large ", 10_000))
 		restarted := except(c.replicas(), c.waitLeader().replica)[0]
-		must(t, restarted.node().Snapshot(t.Context()))
+		testutil.Must(t, restarted.node().Snapshot(t.Context()))
 		first := restarted.node().snapshotIndex()
 		for i := range 4 { // each time, the log grows by a sixth of the state
 			change := "cmd:" + strings.Repeat(fmt.Sprintf("change %d of it ", i), 2400)
@@ -196,7 +197,7 @@ func TestNode_LogIsBoundedInBytes(t *testing.T) {
 				newest, previous = index, newest
 			}
 			first, err := n.store.FirstIndex()
-			must(t, err)
+			testutil.Must(t, err)
 			wantAtMost(t, "first index", first, previous+1)
 			// Compaction retains 3.5 MiB, and 2 MiB more arrive before the next snapshot.
 			logBytes = (n.raft().LastIndex() - first + 1) * entrySize

@@ -101,7 +101,7 @@ func TestStatus_ReportsProgressOfAllMembers(t *testing.T) {
 		c.heal()
 		c.waitConverged()
 
-		must(t, c.waitLeader().Transfer(t.Context(), ""))
+		testutil.Must(t, c.waitLeader().Transfer(t.Context(), ""))
 		time.Sleep(3 * time.Second)
 		wantAllReachable()
 	})

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestClose_TransfersLeadership tests that a leader hands over when it closes, so that the followers need not wait for
@@ -35,11 +36,11 @@ func TestTransfer_OnlyToVoters(t *testing.T) {
 		c := startSim(t, simOptions{fakeFSM: true})
 		leader, target := c.waitLeader(), c.followers()[0]
 		server := target.replica.voter()
-		must(t, leader.raft().DemoteVoter(server.ID, 0, time.Second).Error())
+		testutil.Must(t, leader.raft().DemoteVoter(server.ID, 0, time.Second).Error())
 		wantError(t, "Transfer to a non-voter", leader.Transfer(t.Context(), target.id), ErrNotVoter)
 
-		must(t, leader.raft().AddVoter(server.ID, server.Address, 0, time.Second).Error())
-		must(t, leader.Transfer(t.Context(), target.id))
+		testutil.Must(t, leader.raft().AddVoter(server.ID, server.Address, 0, time.Second).Error())
+		testutil.Must(t, leader.Transfer(t.Context(), target.id))
 		waitUntil(t, "target leads", target.IsLeader)
 		mustPropose(t, target, "cmd:1")
 	})
@@ -73,7 +74,7 @@ func TestTransfer_ChoosesReachableVoter(t *testing.T) {
 				time.Sleep(time.Second) // With equal logs, Raft prefers the first follower.
 				c.isolate(c.followers()[0].id)
 				start := time.Now()
-				must(t, handOver(leader.Node))
+				testutil.Must(t, handOver(leader.Node))
 				next := c.waitLeaderAmong(except(c.replicas(), leader.replica)...)
 				wantAtMost(t, "duration of the transfer", time.Since(start), 300*time.Millisecond)
 				c.heal()
@@ -129,7 +130,7 @@ func TestTransfer_LosesNoProposals(t *testing.T) {
 		})
 		for range 5 {
 			time.Sleep(200 * time.Millisecond)
-			must(t, c.waitLeader().Transfer(t.Context(), ""))
+			testutil.Must(t, c.waitLeader().Transfer(t.Context(), ""))
 		}
 		time.Sleep(200 * time.Millisecond)
 		acked := stop()
@@ -144,7 +145,7 @@ func TestTransferWatchdog_ResetByEachTransfer(t *testing.T) {
 		c := startSim(t, simOptions{fakeFSM: true})
 		leader := c.waitLeader()
 		leader.watchTransfer(raft.ErrLeadershipTransferInProgress)
-		must(t, leader.Transfer(t.Context(), ""))
+		testutil.Must(t, leader.Transfer(t.Context(), ""))
 		leader.transferRefused.Lock()
 		defer leader.transferRefused.Unlock()
 		if since := leader.transferRefused.since; !since.IsZero() {

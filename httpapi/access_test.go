@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -17,7 +18,7 @@ import (
 // withTokens enables authentication. The tokens "read", "operate" and "admin" have the roles of those names.
 func withTokens(t testing.TB) func(*Options) {
 	authenticator, err := access.New(access.Options{File: apidoc.AuthFile(t)})
-	must(t, err)
+	testutil.Must(t, err)
 	return func(o *Options) { o.Access = authenticator }
 }
 
@@ -84,7 +85,7 @@ func TestAccess_FollowerAndLeaderBothCheckTheRole(t *testing.T) {
 	for role, status := range map[string]int{"read": 403, "operate": 200, "": 200} {
 		t.Run("leader/role="+role, func(t *testing.T) {
 			req, err := http.NewRequest("POST", "http://leader/rest/clear", strings.NewReader(clearWithoutID))
-			must(t, err)
+			testutil.Must(t, err)
 			req.Header.Set("Content-Type", "application/json")
 			req.Header.Set("Kvctrl-Role", role)
 			resp, err := c.sendTo(0, req)

@@ -16,13 +16,6 @@ func runInVirtualTime(t *testing.T, name string, test func(*testing.T)) {
 	t.Run(name, func(t *testing.T) { synctest.Test(t, test) })
 }
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // mustDecode checks a response's status, and decodes its JSON body into v.
 func mustDecode(t testing.TB, w *httptest.ResponseRecorder, status int, v any) {
 	t.Helper()

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 type lookupCase struct {
@@ -48,7 +49,7 @@ func BenchmarkLookup(b *testing.B) {
 				b.ReportAllocs()
 				for b.Loop() {
 					resp, err := client.Post(base+"/lookup", "application/json", strings.NewReader(body))
-					must(b, err)
+					testutil.Must(b, err)
 					if _, err := io.Copy(io.Discard, resp.Body); err != nil || resp.StatusCode != http.StatusOK {
 						b.Fatalf("got status %d and error %v, want 200", resp.StatusCode, err)
 					}

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -222,7 +223,7 @@ func notCachedCases(prompt []int64) []diagnosisCase {
 			name: "short_prompt: stored in smaller chunks",
 			setUp: func(r *rig, keys []lmcache.Key) {
 				p, err := lmcache.ParseProfile("builtin@0")
-				must(r.t, err)
+				testutil.Must(r.t, err)
 				r.registerWith("a", 0, p.Chain(prompt[:128], 64, false)...)
 			},
 			tokens:      prompt[:255],
@@ -244,7 +245,7 @@ func notCachedCases(prompt []int64) []diagnosisCase {
 			autoChunkSizes: []int{256},
 			setUp: func(r *rig, keys []lmcache.Key) {
 				p, err := lmcache.ParseProfile("builtin@0")
-				must(r.t, err)
+				testutil.Must(r.t, err)
 				r.registerWith("a", 0, p.Chain(prompt, 64, false)...)
 			},
 			wantReasons: []string{"profile_mismatch"},
@@ -584,7 +585,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 				if tt.autoChunkSizes != nil {
 					auto := promptkeys.Options{Profile: promptkeys.Auto, ChunkSizes: tt.autoChunkSizes}
 					f, err := promptkeys.New(auto)
-					must(t, err)
+					testutil.Must(t, err)
 					o.Finder = f
 				}
 			})
@@ -602,7 +603,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 				t.Errorf("got reasons %q, want %q; details: %+v", got, tt.wantReasons, d.Reasons)
 			}
 			reasons, err := json.Marshal(d.Reasons)
-			must(t, err)
+			testutil.Must(t, err)
 			wantContains(t, "reasons", strings.ReplaceAll(string(reasons), `\"`, `"`), tt.wantText)
 			wantEqual(t, rest.HeaderMiss, r.miss(tokens, tt.instance), tt.wantMiss)
 		})
@@ -615,9 +616,9 @@ func TestDiagnose_EachReason(t *testing.T) {
 func checkReasonsAreDocumented(t *testing.T, tested map[string]bool) {
 	t.Helper()
 	var schemas struct{ Why struct{ Enum []string } }
-	must(t, json.Unmarshal(responseSchemas, &schemas))
+	testutil.Must(t, json.Unmarshal(responseSchemas, &schemas))
 	page, err := os.ReadFile("../docs/reference/codes.md")
-	must(t, err)
+	testutil.Must(t, err)
 	for _, code := range schemas.Why.Enum {
 		if code == "random_seed" { // Only older replicas report it.
 			continue

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // diagnose returns the response of /diagnose. An empty instance selects all.
@@ -124,11 +125,11 @@ func TestDiagnose_BadBodies(t *testing.T) {
 func TestDiagnose_LimitsScannedChunks(t *testing.T) {
 	const maxFollowed = 4096 // equals maxChunksScanned in promptkeys
 	f, err := promptkeys.New(promptkeys.Options{Profile: "builtin@0", ChunkSizes: []int{1}})
-	must(t, err)
+	testutil.Must(t, err)
 	r := newRig(t, func(o *Options) { o.Finder = f })
 	prompt := counting(0, maxFollowed+10)
 	p, err := lmcache.ParseProfile("builtin@0")
-	must(t, err)
+	testutil.Must(t, err)
 	r.register("a", 0)
 	r.admit("a", 0, "L", p.Chain(prompt, 1, true)...)
 	d := r.diagnose(prompt, "")

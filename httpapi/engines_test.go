@@ -12,6 +12,7 @@ import (
 	"github.com/vmihailenco/msgpack/v5"
 
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestQuery tests that /query reports each engine's prefix in memory and on disk, in JSON and in MessagePack.
@@ -20,7 +21,7 @@ func TestQuery(t *testing.T) {
 	prompt := counting(0, 600)
 	body := func(tokens []int64, more string) string {
 		list, err := json.Marshal(tokens)
-		must(t, err)
+		testutil.Must(t, err)
 		return `{"model_name":"m","token_ids":` + string(list) + more + `}`
 	}
 	w := r.post("/query", body(prompt, ""))
@@ -64,11 +65,11 @@ func TestQuery(t *testing.T) {
 	queryMsgpack := func(t *testing.T, request map[string]any, status int) (response map[string]any) {
 		t.Helper()
 		encoded, err := msgpack.Marshal(request)
-		must(t, err)
+		testutil.Must(t, err)
 		w := r.send("POST", "/query", string(encoded), "Content-Type", "application/msgpack")
 		wantResponse(t, w, status)
 		wantHeader(t, w, "Content-Type", "application/msgpack")
-		must(t, msgpack.Unmarshal(w.Body.Bytes(), &response))
+		testutil.Must(t, msgpack.Unmarshal(w.Body.Bytes(), &response))
 		return response
 	}
 	t.Run("MessagePack hit", func(t *testing.T) {

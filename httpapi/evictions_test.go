@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -27,7 +28,7 @@ func TestEvents_SummarizesEvictions(t *testing.T) {
 		at := registry.Micros(10 + i)
 		reg.CreateEvent(registry.EventCreate{ID: id, Kind: op.kind, At: at})
 		if op.state.Final() {
-			must(t, reg.FinishEvent(registry.EventFinish{ID: id, State: op.state, NumTokens: 5, At: at}))
+			testutil.Must(t, reg.FinishEvent(registry.EventFinish{ID: id, State: op.state, NumTokens: 5, At: at}))
 		}
 	}
 	// Each of the four eviction rounds counts, and each of the three that have finished has evicted 5 keys.

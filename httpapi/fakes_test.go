@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -186,7 +187,7 @@ func newRig(t testing.TB, change ...func(*Options)) *rig {
 		o.Query = query.New([]routers.Finder{&Engines{r.state, o.Finder}}, nil)
 	}
 	s, err := New(o)
-	must(t, err)
+	testutil.Must(t, err)
 	r.s = s
 	return r
 }
@@ -195,7 +196,7 @@ func newRig(t testing.TB, change ...func(*Options)) *rig {
 func finder(t testing.TB, profile string, seeds ...string) *promptkeys.Finder {
 	t.Helper()
 	f, err := promptkeys.New(promptkeys.Options{Profile: profile, Seeds: seeds})
-	must(t, err)
+	testutil.Must(t, err)
 	return f
 }
 
@@ -268,7 +269,7 @@ func (r *rig) admit(instance string, worker int64, location string, keys ...lmca
 func chain(t testing.TB, profile string, tokens []int64) []lmcache.Key {
 	t.Helper()
 	p, err := lmcache.ParseProfile(profile)
-	must(t, err)
+	testutil.Must(t, err)
 	return p.Chain(tokens, lmcache.DefaultChunkSize, true)
 }
 

@@ -66,7 +66,7 @@ func onEveryPath(t *testing.T, test func(t *testing.T, f *commandFleet, r *rig))
 func newCommandFleet(t *testing.T) *commandFleet {
 	f := &commandFleet{log: memlog.New(), delays: map[string]time.Duration{}}
 	exec, err := executor.New(executor.Options{Log: f.log, Registry: f.log.Registry, Dialer: f})
-	must(t, err)
+	testutil.Must(t, err)
 	f.fakeCluster = newFakeCluster(t, 2, func(o *Options) { o.State, o.Executor = f.log, exec })
 	f.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 	f.log.Commit(t, fsm.EncodeTermBegin(registry.TermBegin{Term: 1, Node: "n0", At: 1}))
@@ -76,7 +76,7 @@ func newCommandFleet(t *testing.T) *commandFleet {
 	synctest.Wait()
 	t.Cleanup(func() {
 		for _, r := range f.rigs { // This ends the requests that still wait.
-			must(t, r.s.Close(context.Background()))
+			testutil.Must(t, r.s.Close(context.Background()))
 		}
 		time.Sleep(hangs)
 	})

@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -308,7 +309,7 @@ func TestForward_LeaderTimesOutFirst(t *testing.T) {
 func TestForward_StoppingLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t, 2)
-		must(t, c.rigs[0].s.StopActing(t.Context(), time.Second, time.Second))
+		testutil.Must(t, c.rigs[0].s.StopActing(t.Context(), time.Second, time.Second))
 		c.setLeaderAfter(500*time.Millisecond, 1)
 		var clients sync.WaitGroup
 		for _, r := range c.rigs {
@@ -323,7 +324,7 @@ func TestForward_StoppingLeader(t *testing.T) {
 func TestForward_ClosedLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t, 2)
-		must(t, c.rigs[0].s.Close(t.Context()))
+		testutil.Must(t, c.rigs[0].s.Close(t.Context()))
 		c.setLeaderAfter(time.Second, 1)
 		wantResponse(t, c.rigs[1].post("/clear", clearE1), 200)
 	})

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // BenchmarkAutoMiss compares the median time of a miss with profile detection and with a fixed profile. It alternates
@@ -33,7 +34,7 @@ func BenchmarkAutoMiss(b *testing.B) {
 	} {
 		b.Run(tt.name, func(b *testing.B) {
 			auto, err := promptkeys.New(tt.o)
-			must(b, err)
+			testutil.Must(b, err)
 			// prepare starts a server, and returns a function that times one miss on it.
 			prepare := func(r *rig) func() time.Duration {
 				r.register("i", 0)
@@ -51,7 +52,7 @@ func BenchmarkAutoMiss(b *testing.B) {
 				return func() time.Duration {
 					start := time.Now()
 					resp, err := client.Post(base+"/lookup", "application/json", strings.NewReader(body))
-					must(b, err)
+					testutil.Must(b, err)
 					if _, err := io.Copy(io.Discard, resp.Body); err != nil || resp.StatusCode != http.StatusOK {
 						b.Fatalf("got status %d and error %v, want 200", resp.StatusCode, err)
 					}

@@ -111,12 +111,12 @@ func newRaftCluster(t *testing.T) *raftCluster {
 		id := fmt.Sprintf("n%d", i+1)
 		node, state := cluster.New(), fsm.New(fsm.Options{})
 		exec, err := executor.New(executor.Options{Log: node, Registry: state.Registry, Dialer: c})
-		must(t, err)
+		testutil.Must(t, err)
 		r := &raftReplica{node: node, rest: newRig(t, func(o *Options) {
 			o.Node, o.State, o.Executor = node, state, exec
 		}).s}
 		c.all = append(c.all, r)
-		must(t, node.Start(t.Context(), cluster.Options{
+		testutil.Must(t, node.Start(t.Context(), cluster.Options{
 			DataDir: testutil.MemoryDir(t), NodeID: id, PeerAddr: id + ":9400", URL: url, Network: c.net.Host(id),
 			MinFreeBytes: -1,
 			Join:         urls, BootstrapExpect: 3, Discover: discover,

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -53,7 +54,7 @@ func TestProblems_OfTheLeaderReachFollowers(t *testing.T) {
 			time.Sleep(time.Minute)
 			for name, r := range map[string]*rig{"leader": leader, "follower": follower} {
 				var st replica.Status
-				must(t, json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st))
+				testutil.Must(t, json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st))
 				var got []string
 				for _, p := range st.Problems {
 					if subject, _, _ := strings.Cut(p.Detail, ":"); strings.Contains(subject, "engine") {

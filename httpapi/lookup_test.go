@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -146,13 +147,13 @@ func TestStatus_ListsDetectedProfiles(t *testing.T) {
 		f, err := promptkeys.New(promptkeys.Options{ChunkSizes: []int{256, 64}, Now: func() time.Time {
 			return time.UnixMicro(1_700_000_000_000_000)
 		}})
-		must(t, err)
+		testutil.Must(t, err)
 		o.Finder = f
 	})
 	status := func() string {
 		t.Helper()
 		var st struct{ Hash json.RawMessage }
-		must(t, json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st))
+		testutil.Must(t, json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st))
 		return string(st.Hash)
 	}
 	const head = `{"mode":"auto","chunk_size":256,"chunk_sizes":[256,64],"candidates":122,"profiles":[`

@@ -7,13 +7,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -269,15 +270,15 @@ func testStateMetrics(t *testing.T) {
 
 func TestMetrics_FollowPrometheusConventions(t *testing.T) {
 	r := newRig(t)
-	faults, err := testutil.GatherAndLint(r.s.Metrics)
-	must(t, err)
+	faults, err := promtest.GatherAndLint(r.s.Metrics)
+	testutil.Must(t, err)
 	for _, f := range faults {
 		if strings.HasPrefix(f.Metric, "kvctrl_") {
 			t.Errorf("%s: got the lint error %q, want none", f.Metric, f.Text)
 		}
 	}
 	families, err := r.s.Metrics.Gather()
-	must(t, err)
+	testutil.Must(t, err)
 	ours, lmcaches := 0, 0
 	for _, f := range families {
 		switch {

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
@@ -85,7 +86,7 @@ func TestOpenAPI_DurationPatternsMatchTheServersLimits(t *testing.T) {
 
 func TestOpenAPI_BodySchemaHasTheValidationRules(t *testing.T) {
 	b, err := json.Marshal(bodyMove.JSONSchema())
-	must(t, err)
+	testutil.Must(t, err)
 	var s struct {
 		Required   []string
 		Properties map[string]struct {
@@ -94,7 +95,7 @@ func TestOpenAPI_BodySchemaHasTheValidationRules(t *testing.T) {
 			MinItems  int
 		}
 	}
-	must(t, json.Unmarshal(b, &s))
+	testutil.Must(t, json.Unmarshal(b, &s))
 	wantEqual(t, "required fields", strings.Join(s.Required, " "), "old_position new_position")
 	wantEqual(t, "maxLength of event_id", s.Properties["event_id"].MaxLength, 128)
 	wantEqual(t, "minItems of old_position", s.Properties["old_position"].MinItems, 2)

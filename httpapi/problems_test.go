@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/netutil/certexpiry"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -18,7 +19,7 @@ import (
 func (r *rig) problems() string {
 	r.t.Helper()
 	var st replica.Status
-	must(r.t, json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st))
+	testutil.Must(r.t, json.Unmarshal(r.get("/admin/status").Body.Bytes(), &st))
 	var lines []string
 	for _, p := range st.Problems {
 		lines = append(lines, fmt.Sprintf("urgent=%t %s -> %s", p.Urgent, p.Detail, p.Advice))

@@ -22,6 +22,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/quick"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // twins are two servers with the same state. One has the fast path of package quick, and the other only net/http.
@@ -49,7 +50,7 @@ func newTwins(t testing.TB, change ...func(*Options)) *twins {
 // serveSlowly is serve without package quick.
 func (r *rig) serveSlowly() {
 	r.t.Helper()
-	must(r.t, r.s.Listen(nil))
+	testutil.Must(r.t, r.s.Listen(nil))
 	r.run()
 }
 
@@ -349,9 +350,9 @@ func FuzzQuick(f *testing.F) {
 func dialTCP(t *testing.T, r *rig) net.Conn {
 	t.Helper()
 	conn, err := net.Dial("tcp", r.s.Addr())
-	must(t, err)
+	testutil.Must(t, err)
 	t.Cleanup(func() { conn.Close() })
-	must(t, conn.SetDeadline(time.Now().Add(time.Minute)))
+	testutil.Must(t, conn.SetDeadline(time.Now().Add(time.Minute)))
 	return conn
 }
 
@@ -400,7 +401,7 @@ func testStopLetsLookupsFinish(t *testing.T, transport func(*Options)) {
 		}
 		io.WriteString(conn, request[20_000:])
 		response, err := io.ReadAll(in)
-		must(t, err)
+		testutil.Must(t, err)
 		wantContains(t, "response", string(response), `{"i":["LocalCPUBackend",5000]}`, "\r\nConnection: close\r\n")
 		if err := <-stopped; err != nil {
 			t.Error(err)
@@ -474,15 +475,15 @@ func TestQuick_ManyConnectionsBesideSlowOnes(t *testing.T) {
 	var conns []net.Conn
 	for range connections {
 		conn, err := net.Dial("tcp", strings.TrimPrefix(base, "http://"))
-		must(t, err)
+		testutil.Must(t, err)
 		defer conn.Close()
 		_, err = io.WriteString(conn, head)
-		must(t, err)
+		testutil.Must(t, err)
 		conns = append(conns, conn)
 	}
 	for _, conn := range slices.Backward(conns) {
 		_, err := io.WriteString(conn, body)
-		must(t, err)
+		testutil.Must(t, err)
 		response, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if status, text := read(t, response, err); status != http.StatusOK {
 			t.Fatalf("got %d %s, want 200", status, text)

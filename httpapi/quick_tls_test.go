@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
@@ -34,7 +35,7 @@ func withAndWithoutTLS(t *testing.T, test func(t *testing.T, transport func(*Opt
 func TestQuickTLS_RevokedTokenFailsOnOpenConnection(t *testing.T) {
 	file := apidoc.AuthFile(t)
 	tokens, err := access.New(access.Options{File: file, Failed: func(error) {}})
-	must(t, err)
+	testutil.Must(t, err)
 	tw := newTwins(t, withTLS(t), func(o *Options) { o.Access = tokens })
 	conn := dialHTTP(t, tw.quick)
 	in := bufio.NewReader(conn)
@@ -49,7 +50,7 @@ func TestQuickTLS_RevokedTokenFailsOnOpenConnection(t *testing.T) {
 	}
 
 	replaced := fmt.Appendf(nil, "tokens: [{name: new, role: query, sha256: %x}]", sha256.Sum256([]byte("new")))
-	must(t, os.WriteFile(file, replaced, 0o600))
+	testutil.Must(t, os.WriteFile(file, replaced, 0o600))
 	status := http.StatusOK
 	for ; status == http.StatusOK; time.Sleep(10 * time.Millisecond) { // The connection's deadline ends the loop.
 		status = lookUp("read")
@@ -79,7 +80,7 @@ func TestQuickTLS_HandOffKeepsTLSState(t *testing.T) {
 	}
 
 	client, err := tls.LoadX509KeyPair(ca.Leaf())
-	must(t, err)
+	testutil.Must(t, err)
 	conn := tls.Client(dialTCP(t, r), &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{client}})
 	in := bufio.NewReader(conn)
 	for _, request := range []string{lookup, health, lookup, lookup, health} {

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -242,9 +243,9 @@ func TestEvents(t *testing.T) {
 	ref := registry.WorkerRef{Instance: "a", Worker: 1}
 	reg.CreateEvent(registry.EventCreate{ID: "Clear/1", Kind: registry.CommandClear,
 		Source: registry.Target{Instance: "a", Location: "L"}, At: 10})
-	must(t, reg.RunEvent(registry.EventRun{ID: "Clear/1", Workers: []registry.WorkerRef{ref}, At: 11}))
-	must(t, reg.FinishEvent(registry.EventFinish{ID: "Clear/1", State: registry.EventDone, NumTokens: 5, At: 12,
-		Workers: []registry.WorkerOutcome{{WorkerRef: ref, State: registry.EventDone, NumTokens: 5}}}))
+	testutil.Must(t, reg.RunEvent(registry.EventRun{ID: "Clear/1", Workers: []registry.WorkerRef{ref}, At: 11}))
+	testutil.Must(t, reg.FinishEvent(registry.EventFinish{ID: "Clear/1", State: registry.EventDone, NumTokens: 5,
+		At: 12, Workers: []registry.WorkerOutcome{{WorkerRef: ref, State: registry.EventDone, NumTokens: 5}}}))
 	reg.CreateEvent(registry.EventCreate{ID: "Move2", Kind: registry.CommandMove,
 		Source: registry.Target{Instance: "a", Location: "L"}, Dest: registry.Target{Instance: "b", Location: "M"},
 		At: 20})
@@ -266,7 +267,7 @@ func TestEvents(t *testing.T) {
 	wantResponse(t, r.get("/events?kind=explode&status="), 422)
 	want(t, r.get("/events/Clear%2F1"), 200, first)
 	want(t, r.get("/events/Clear/1"), 200, first)
-	must(t, reg.FinishEvent(registry.EventFinish{ID: "Move2", State: registry.EventDone, NumTokens: 8, At: 30,
+	testutil.Must(t, reg.FinishEvent(registry.EventFinish{ID: "Move2", State: registry.EventDone, NumTokens: 8, At: 30,
 		Confirm: &registry.Confirmation{Key: 4, Ranks: []int64{0}}}))
 	wantResponse(t, r.get("/events/Move2"), 200, `"num_tokens":8,"confirmed":"awaited","detail":""`)
 	reg.ApplyLivenessReport(registry.LivenessReport{At: 30 + 31_000_000})

@@ -15,13 +15,14 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // serve runs the server until the test ends, or stop is called.
 func (r *rig) serve() (base string, stop func() error) {
 	r.t.Helper()
-	must(r.t, r.s.Open())
+	testutil.Must(r.t, r.s.Open())
 	return r.run()
 }
 
@@ -57,10 +58,10 @@ func newClient(t testing.TB) *http.Client {
 
 func read(t testing.TB, resp *http.Response, err error) (int, string) {
 	t.Helper()
-	must(t, err)
+	testutil.Must(t, err)
 	defer resp.Body.Close()
 	b, err := io.ReadAll(resp.Body)
-	must(t, err)
+	testutil.Must(t, err)
 	return resp.StatusCode, string(b)
 }
 
@@ -86,7 +87,7 @@ func TestServer_Lifecycle(t *testing.T) {
 
 func TestServer_OpenSaysWhichAddressIsTaken(t *testing.T) {
 	a := newRig(t)
-	must(t, a.s.Open())
+	testutil.Must(t, a.s.Open())
 	defer a.s.Close(context.Background())
 	b := newRig(t, func(o *Options) { o.Addr = a.s.Addr() })
 	if err := b.s.Open(); err == nil || !strings.Contains(err.Error(), a.s.Addr()) {
@@ -188,7 +189,7 @@ func TestServer_ClientDisconnects(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	req, err := http.NewRequestWithContext(ctx, "POST", base+"/clear",
 		strings.NewReader(`{"instance_id":"a","location":"l"}`))
-	must(t, err)
+	testutil.Must(t, err)
 	client := newClient(t)
 	go func() { <-started; cancel() }()
 	if resp, err := client.Do(req); err == nil {
@@ -196,9 +197,9 @@ func TestServer_ClientDisconnects(t *testing.T) {
 		t.Error("got a response, want a canceled request")
 	}
 	<-ended
-	must(t, stop())
+	testutil.Must(t, stop())
 	families, err := r.s.Metrics.Gather()
-	must(t, err)
+	testutil.Must(t, err)
 	for _, f := range families {
 		if f.GetName() == "kvctrl_http_requests_total" {
 			for _, m := range f.GetMetric() {
@@ -325,7 +326,7 @@ func TestServer_ConnectionsAreBounded(t *testing.T) {
 	var held []net.Conn
 	for range 3 {
 		conn, err := connect()
-		must(t, err)
+		testutil.Must(t, err)
 		defer conn.Close()
 		held = append(held, conn)
 	}

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestReads_FailWhileStarting tests that a starting replica serves no read from its incomplete state. Status 503 makes
@@ -30,7 +31,7 @@ func TestReads_FailWhileStarting(t *testing.T) {
 			for range 2 { // A connection's second request may take another code path.
 				target := base + strings.Replace(rt.Path, "{id:.+}", "e", 1) + "?instance_id=a"
 				req, err := http.NewRequest(rt.Method, target, strings.NewReader(readBodies[rt.Path]))
-				must(t, err)
+				testutil.Must(t, err)
 				req.Header.Set("Content-Type", "application/json")
 				resp, err := http.DefaultClient.Do(req)
 				wantHTTPResponse(t, resp, err, 503, `"code":"starting"`)

@@ -16,6 +16,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
@@ -25,11 +26,11 @@ func TestServer_TLS(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.TLSCert, o.TLSKey, o.TLSClientCA = cert, key, ca.File })
 	_, _ = r.serve()
 	pemBytes, err := os.ReadFile(ca.File)
-	must(t, err)
+	testutil.Must(t, err)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(pemBytes)
 	own, err := tls.LoadX509KeyPair(cert, key)
-	must(t, err)
+	testutil.Must(t, err)
 	for _, tt := range []struct {
 		name  string
 		certs []tls.Certificate
@@ -63,7 +64,7 @@ func TestServer_TLSRenewed(t *testing.T) {
 	served := func() *x509.Certificate {
 		t.Helper()
 		conn, err := tls.Dial("tcp", r.s.Addr(), &tls.Config{InsecureSkipVerify: true})
-		must(t, err)
+		testutil.Must(t, err)
 		defer conn.Close()
 		return conn.ConnectionState().PeerCertificates[0]
 	}
@@ -89,7 +90,7 @@ func replace(t *testing.T, from, to string) {
 	t.Helper()
 	b, err := os.ReadFile(from)
 	later := time.Now().Add(time.Minute)
-	must(t, errors.Join(err, os.WriteFile(to, b, 0o600), os.Chtimes(to, later, later)))
+	testutil.Must(t, errors.Join(err, os.WriteFile(to, b, 0o600), os.Chtimes(to, later, later)))
 }
 
 func TestTLS_WarnsOfInvalidDatesAtStartup(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // describeResult formats the result of Schema.Parse in one of three forms:
@@ -221,7 +222,7 @@ func tokensOf(body []byte) (string, bool) {
 func recordedBodies(f *testing.F) map[string][]string {
 	f.Helper()
 	raw, err := os.ReadFile("../testdata/rest.jsonl")
-	must(f, err)
+	testutil.Must(f, err)
 	bodies := map[string][]string{}
 	for line := range bytes.Lines(raw) {
 		var row struct {
@@ -230,10 +231,10 @@ func recordedBodies(f *testing.F) map[string][]string {
 				BodyHex    string `json:"body_hex"`
 			}
 		}
-		must(f, json.Unmarshal(line, &row))
+		testutil.Must(f, json.Unmarshal(line, &row))
 		q := row.Request
 		unprintable, err := hex.DecodeString(q.BodyHex)
-		must(f, err)
+		testutil.Must(f, err)
 		if body := q.Body + string(unprintable); len(body) < 4096 {
 			bodies[q.Path] = append(bodies[q.Path], body)
 		}

@@ -92,7 +92,7 @@ func TestWireClient(t *testing.T) {
 		t.Skip("only for BenchmarkWire")
 	}
 	body, err := io.ReadAll(os.Stdin)
-	must(t, err)
+	testutil.Must(t, err)
 	authHeader := ""
 	if *clientToken != "" {
 		authHeader = "Authorization: " + *clientToken + "\r\n"

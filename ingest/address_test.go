@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -164,7 +165,7 @@ func TestRegister_RemovesPreviousOwnerOfAddress(t *testing.T) {
 					Port: p.port}, micros(clock.now()))
 				ts.server.removeReplaced(reg, p.sender)
 				ts.server.senders.update(reg.WorkerRef, func(x *sender) { x.address = p.sender })
-				must(t, ts.server.queue.add(priorityRegistration, 0, func(b *fsm.Batch) int {
+				testutil.Must(t, ts.server.queue.add(priorityRegistration, 0, func(b *fsm.Batch) int {
 					return b.Register(reg)
 				}, nil))
 				ts.waitApplied()

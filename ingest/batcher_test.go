@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -88,10 +89,10 @@ func TestBatcher_BatchesWhileProposalInFlight(t *testing.T) {
 	log := memlog.New()
 	proposed, resume := log.Hold()
 	q := runBatcher(t, log, nil)
-	must(t, q.add(priorityEvent, 0, registerRecord, nil))
+	testutil.Must(t, q.add(priorityEvent, 0, registerRecord, nil))
 	<-proposed
 	for seq := range int64(100) {
-		must(t, q.add(priorityEvent, 1, admitRecord(seq), nil))
+		testutil.Must(t, q.add(priorityEvent, 1, admitRecord(seq), nil))
 	}
 	outcomes := make(chan outcome, 1)
 	q.barrier(func(o outcome) { outcomes <- o })
@@ -114,10 +115,10 @@ func TestBatcher_FlushOnSize(t *testing.T) {
 	proposed, resume := log.Hold()
 	const limit = 4 << 10
 	q := runBatcher(t, log, func(o *Options) { o.MaxBatch = limit })
-	must(t, q.add(priorityEvent, 0, registerRecord, nil))
+	testutil.Must(t, q.add(priorityEvent, 0, registerRecord, nil))
 	<-proposed
 	for i := range int64(50) {
-		must(t, q.add(priorityEvent, 100, func(b *fsm.Batch) int {
+		testutil.Must(t, q.add(priorityEvent, 100, func(b *fsm.Batch) int {
 			return b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: workerRef("i"), Location: "L"},
 				Keys: make([]registry.Key, 100), First: 100 * i, Numbered: true, At: 1})
 		}, nil))
@@ -140,7 +141,7 @@ func TestBatcher_BlocksWhenQueueIsFull(t *testing.T) {
 	log := memlog.New()
 	proposed, resume := log.Hold()
 	q := runBatcher(t, log, func(o *Options) { o.MaxBatch, o.MaxQueue = 4<<10, 16<<10 })
-	must(t, q.add(priorityEvent, 0, registerRecord, nil))
+	testutil.Must(t, q.add(priorityEvent, 0, registerRecord, nil))
 	<-proposed
 
 	var accepted atomic.Int64
@@ -204,7 +205,7 @@ func TestBatcher_CountsWaitersInQueueSize(t *testing.T) {
 			log := memlog.New()
 			proposed, resume := log.Hold()
 			q := runBatcher(t, log, func(o *Options) { o.MaxBatch, o.MaxQueue = 4<<10, maxQueue })
-			must(t, q.add(priorityRequest, 0, registerRecord, nil))
+			testutil.Must(t, q.add(priorityRequest, 0, registerRecord, nil))
 			<-proposed
 			if kept := fill(q); kept == 0 || kept > maxWaiters {
 				t.Errorf("got %d waiters in a queue of %d bytes, want 1 to %d", kept, maxQueue, maxWaiters)
@@ -306,9 +307,9 @@ func TestBatcher_CloseDrainsAndCancelAborts(t *testing.T) {
 	defer cancel()
 	ended := make(chan struct{})
 	go func() { defer close(ended); q.run(ctx) }()
-	must(t, q.add(priorityEvent, 0, registerRecord, nil))
+	testutil.Must(t, q.add(priorityEvent, 0, registerRecord, nil))
 	<-proposed
-	must(t, q.add(priorityEvent, 1, admitRecord(0), nil))
+	testutil.Must(t, q.add(priorityEvent, 1, admitRecord(0), nil))
 	q.close()
 	if err := q.add(priorityEvent, 1, admitRecord(1), nil); !errors.Is(err, errClosed) {
 		t.Errorf("add after close: got %v, want %v", err, errClosed)
@@ -323,12 +324,12 @@ func TestBatcher_CloseDrainsAndCancelAborts(t *testing.T) {
 	q = newBatcher(o, newCounters())
 	proposed, _ = log.Hold()
 	outcomes := make(chan outcome, 2)
-	must(t, q.add(priorityEvent, 1, admitRecord(1), func(o outcome) { outcomes <- o }))
+	testutil.Must(t, q.add(priorityEvent, 1, admitRecord(1), func(o outcome) { outcomes <- o }))
 	ctx, cancel = context.WithCancel(context.Background())
 	ended = make(chan struct{})
 	go func() { defer close(ended); q.run(ctx) }()
 	<-proposed
-	must(t, q.add(priorityEvent, 1, admitRecord(2), func(o outcome) { outcomes <- o }))
+	testutil.Must(t, q.add(priorityEvent, 1, admitRecord(2), func(o outcome) { outcomes <- o }))
 	cancel()
 	<-ended
 	for range 2 {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestRequests_WaitUntilCaughtUp tests that requests wait until a restarted replica has caught up, so that a peer
@@ -21,7 +22,7 @@ func TestRequests_WaitUntilCaughtUp(t *testing.T) {
 	b := fsm.NewBatch(newSession())
 	b.Register(ts.server.registration(registerMsg("i"), 1))
 	_, err := ts.log.Propose(context.Background(), b.Encode(1, 1))
-	must(t, err)
+	testutil.Must(t, err)
 	ts.dialPull().send(admitMsg("i", "L", 0, 1))
 	eventually(t, "the key is indexed", func() bool { return ts.keyCount("i") == 1 })
 	entries := ts.log.Len()

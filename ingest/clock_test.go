@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/clustertime"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // clockedReplica is a Leader that has a cluster clock, as *cluster.Node does.
@@ -50,7 +51,7 @@ func TestServe_CommitsWaitingEventsWhenClosedWithoutClusterTime(t *testing.T) {
 	eventually(t, "the message has arrived", func() bool {
 		return len(ts.server.pullers[0].sock.Messages()) > 0 || ts.server.Stats().Pull.Messages > 0
 	})
-	must(t, ts.server.Close())
+	testutil.Must(t, ts.server.Close())
 	if _, ok := ts.log.Registry().Worker(workerRef("i")); !ok {
 		t.Error("the worker is unknown after Close, want it registered")
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -215,7 +216,7 @@ func TestContacts_KeepWorkersAliveAcrossLeaderChange(t *testing.T) {
 			running.Go(func() { ended <- task.Run(term, c.nodes[id].Term()) })
 			return func() {
 				end()
-				must(t, <-ended)
+				testutil.Must(t, <-ended)
 			}
 		}
 		known := func(name string) bool {
@@ -269,7 +270,7 @@ func TestContacts_FlushedOnClose(t *testing.T) {
 		o.Submitter, o.State, o.Leader, o.HeardEvery = c.nodes[1], c.nodes[1], c.nodes[1], time.Hour
 	})
 	ts.dialHeartbeat().call(heartbeatMsg("i"))
-	must(t, ts.server.Close())
+	testutil.Must(t, ts.server.Close())
 	got := c.nodes[0].server.TakeHeard(context.Background())
 	if len(got) != 1 || got[0].WorkerRef != workerRef("i") || got[0].Heartbeat == 0 {
 		t.Errorf("leader's contacts = %v, want the heartbeat of worker i", got)

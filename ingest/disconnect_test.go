@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestDisconnectWorkers_WaitsForPendingResponse tests that a connection is closed only when it has no request in
@@ -19,11 +20,11 @@ func TestDisconnectWorkers_WaitsForPendingResponse(t *testing.T) {
 	defer cancel()
 	link, err := zmtp.Dial(ctx, zmtp.Dealer, net.JoinHostPort("127.0.0.1", strconv.Itoa(ts.server.Ports().Reply)),
 		1<<20)
-	must(t, err)
+	testutil.Must(t, err)
 	defer link.Close()
 
 	waiting, release := ts.log.Hold()
-	must(t, link.Send(nil, lmcache.Append(nil, registerMsg("i"))))
+	testutil.Must(t, link.Send(nil, lmcache.Append(nil, registerMsg("i"))))
 	<-waiting
 	eventually(t, "the request is in progress", func() bool { return hasAnyRequestInProgress(ts.server.routers[0]) })
 	ts.server.DisconnectWorkers()

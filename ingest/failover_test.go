@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -66,7 +67,7 @@ func runLeaderChanges(t *testing.T, seed uint64) {
 		queues = append(queues, q)
 		running.Go(func() { q.run(context.Background()) })
 		w := registry.WorkerRef{Instance: fmt.Sprint(n.id), Worker: 1}
-		must(t, q.add(priorityRequest, 0, func(b *fsm.Batch) int {
+		testutil.Must(t, q.add(priorityRequest, 0, func(b *fsm.Batch) int {
 			return b.Register(registry.Registration{WorkerRef: w, IP: "10.0.0.1", Port: 1, At: 1})
 		}, nil))
 		for _, location := range []string{"L", "M"} {
@@ -178,7 +179,7 @@ func TestBatcher_CommitsPromptlyAfterElection(t *testing.T) {
 			var running sync.WaitGroup
 			running.Go(func() { q.run(ctx) })
 			notified := make(chan time.Time, 1)
-			must(t, q.add(priorityRequest, 0, registerRecord, func(outcome) { notified <- time.Now() }))
+			testutil.Must(t, q.add(priorityRequest, 0, registerRecord, func(outcome) { notified <- time.Now() }))
 			time.Sleep(3333 * time.Millisecond)
 			electedAt := time.Now()
 			c.elect(0)
@@ -242,11 +243,11 @@ func TestBatcher_NotifiesAfterLocalApply(t *testing.T) {
 					}
 					notified <- time.Since(start)
 				}
-				must(t, q.add(priorityRequest, 0, registerRecord, notify))
+				testutil.Must(t, q.add(priorityRequest, 0, registerRecord, notify))
 				synctest.Wait()
-				must(t, q.add(priorityEvent, 1, admitRecord(0), nil))
+				testutil.Must(t, q.add(priorityEvent, 1, admitRecord(0), nil))
 				synctest.Wait()
-				must(t, q.add(priorityEvent, 1, admitRecord(1), notify))
+				testutil.Must(t, q.add(priorityEvent, 1, admitRecord(1), notify))
 				synctest.Wait()
 				if n := log.Len(); n != 3 {
 					t.Errorf("got %d entries before the state caught up, want 3", n)

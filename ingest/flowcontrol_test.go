@@ -8,6 +8,7 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // TestRouter_RespondsInOrderPerConnection tests that a request that waits for the log delays the later responses on its
@@ -30,11 +31,11 @@ func TestRouter_RespondsInOrderPerConnection(t *testing.T) {
 		m := quick.call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}})
 		wantType(t, m, "BatchedP2PLookupRetMsg")
 	}
-	must(t, slow.sock.SetRcvtimeo(20*time.Millisecond))
+	testutil.Must(t, slow.sock.SetRcvtimeo(20*time.Millisecond))
 	if _, err := slow.sock.RecvMessageBytes(0); err == nil {
 		t.Fatal("got a response while the log is blocked, want none")
 	}
-	must(t, slow.sock.SetRcvtimeo(waitTimeout))
+	testutil.Must(t, slow.sock.SetRcvtimeo(waitTimeout))
 	resume()
 	for i := range 5 {
 		for _, want := range []string{"RegisterRetMsg", "BatchedP2PLookupRetMsg", "ErrorMsg", "FullSyncStartRetMsg"} {
@@ -130,7 +131,7 @@ func TestRouter_SurvivesClosedConnection(t *testing.T) {
 	gone := ts.dialReply()
 	gone.sendRequest(registerMsg("i"))
 	eventually(t, "the request waits", func() bool { return ts.server.Stats().Reply.Active == 1 })
-	must(t, gone.sock.Close())
+	testutil.Must(t, gone.sock.Close())
 	// Once a later connection is answered, the router has noticed that the socket is
 	// closed.
 	for range 3 {
@@ -204,7 +205,7 @@ func TestRouter_OversizedRequest(t *testing.T) {
 		return m
 	}
 	for _, c := range []*client{ts.dialReply(), ts.dialHeartbeat()} {
-		must(t, c.sock.SetRcvtimeo(50*time.Millisecond))
+		testutil.Must(t, c.sock.SetRcvtimeo(50*time.Millisecond))
 		c.sendRequest(lookup(200_000))
 		if _, err := c.sock.RecvMessageBytes(0); err == nil {
 			t.Error("got a response to a request of 1.8 MB, want none")

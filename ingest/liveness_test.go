@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -147,7 +148,7 @@ func newLivenessFixture(t *testing.T) (*memlog.Log, *Server) {
 	b := fsm.NewBatch(newSession())
 	registerRecord(b)
 	_, err := log.Propose(context.Background(), b.Encode(1, 1))
-	must(t, err)
+	testutil.Must(t, err)
 	return log, New(Options{Submitter: log, State: log})
 }
 
@@ -163,7 +164,7 @@ func runLivenessTask(t *testing.T, log *memlog.Log, server *Server, now func() t
 	go func() { ended <- task.Run(ctx, 1) }() // ends with ctx
 	t.Cleanup(func() {
 		cancel()
-		must(t, <-ended)
+		testutil.Must(t, <-ended)
 	})
 }
 
@@ -225,14 +226,14 @@ func TestLivenessTask_ExpiresOperationsInIdleFleet(t *testing.T) {
 		fsm.EncodeFinishEvent(registry.EventFinish{ID: "e", State: registry.EventDone, Term: 1, At: day}),
 	} {
 		_, err := log.Propose(t.Context(), entry)
-		must(t, err)
+		testutil.Must(t, err)
 	}
 	entries := log.Len()
 	o := livenessReporter{LivenessOptions: LivenessOptions{
 		Log: log, State: log, PutBack: server.PutBackHeard, Heard: server.TakeHeard,
 	}}
 	for now := day; now <= 2*day+3600*sec; now += 20 * sec {
-		must(t, o.commitReport(t.Context(), now, day))
+		testutil.Must(t, o.commitReport(t.Context(), now, day))
 		if _, known := log.Registry().Event("e"); known != (now < 2*day+60*sec) {
 			t.Fatalf("%d s after it finished: operation retained = %t, want %t", (now-day)/sec, known, !known)
 		}
@@ -249,14 +250,14 @@ func TestLivenessTask_ExpiresOperationsAmongNoops(t *testing.T) {
 	log, server := newLivenessFixture(t)
 	commit := func(entry []byte) {
 		_, err := log.Propose(t.Context(), entry)
-		must(t, err)
+		testutil.Must(t, err)
 	}
 	commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: "e", Kind: registry.CommandClear, Term: 1, At: day}))
 	commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: "e", State: registry.EventDone, Term: 1, At: day}))
 	o := livenessReporter{LivenessOptions: LivenessOptions{Log: log, State: log, Heard: server.TakeHeard}}
 	for now := day; now <= 2*day+60*sec; now += 20 * sec {
 		commit(fsm.EncodeTermBegin(registry.TermBegin{Term: 1, At: now}))
-		must(t, o.commitReport(t.Context(), now, day))
+		testutil.Must(t, o.commitReport(t.Context(), now, day))
 	}
 	if _, known := log.Registry().Event("e"); known {
 		t.Error("the operation is retained after a day and a minute, want it deleted")

@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
@@ -121,10 +122,10 @@ func (ts *testServer) dial(kind zmq.Type, port int) *client {
 		ts.t.Fatal(err)
 	}
 	ts.t.Cleanup(func() { sock.Close() })
-	must(ts.t, sock.SetLinger(0))
-	must(ts.t, sock.SetRcvtimeo(waitTimeout))
-	must(ts.t, sock.SetSndtimeo(waitTimeout))
-	must(ts.t, sock.Connect(endpoint(port)))
+	testutil.Must(ts.t, sock.SetLinger(0))
+	testutil.Must(ts.t, sock.SetRcvtimeo(waitTimeout))
+	testutil.Must(ts.t, sock.SetSndtimeo(waitTimeout))
+	testutil.Must(ts.t, sock.Connect(endpoint(port)))
 	return &client{t: ts.t, sock: sock, isREQ: kind == zmq.REQ}
 }
 
@@ -138,7 +139,7 @@ func (ts *testServer) dialPull() *client { return ts.dial(zmq.PUSH, ts.server.Po
 func (c *client) sendFrames(frames ...[]byte) {
 	c.t.Helper()
 	_, err := c.sock.SendMessage(frames)
-	must(c.t, err)
+	testutil.Must(c.t, err)
 }
 
 // sendRequest sends a request without waiting for the response.
@@ -165,12 +166,12 @@ func (c *client) send(ms ...lmcache.Message) {
 func (c *client) receive() lmcache.Message {
 	c.t.Helper()
 	frames, err := c.sock.RecvMessageBytes(0)
-	must(c.t, err)
+	testutil.Must(c.t, err)
 	if !c.isREQ && (len(frames) != 2 || len(frames[0]) != 0) {
 		c.t.Fatalf("got a response of %d frames, want an empty delimiter and a payload", len(frames))
 	}
 	m, err := lmcache.Decode(frames[len(frames)-1])
-	must(c.t, err)
+	testutil.Must(c.t, err)
 	return m
 }
 
@@ -186,13 +187,6 @@ func wantType(t testing.TB, resp lmcache.Message, want string) {
 	t.Helper()
 	if got := resp.Type(); got != want {
 		t.Fatalf("response = %s %+v, want %s", got, resp, want)
-	}
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 

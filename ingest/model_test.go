@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/refmodel"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -60,8 +61,8 @@ func TestModel(t *testing.T) {
 	// rapid can be configured only through its flags.
 	for name, n := range map[string]int{"rapid.checks": scenarios, "rapid.steps": stepsPerScenario} {
 		before := flag.Lookup(name).Value.String()
-		must(t, flag.Set(name, fmt.Sprint(n)))
-		t.Cleanup(func() { must(t, flag.Set(name, before)) })
+		testutil.Must(t, flag.Set(name, fmt.Sprint(n)))
+		t.Cleanup(func() { testutil.Must(t, flag.Set(name, before)) })
 	}
 	steps := 0
 	// These counts are only logged, to show what the scenarios have covered.

@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -40,10 +41,10 @@ func startSimWorker(t *testing.T, p Ports, configure func(*simworker.Options)) *
 		configure(&o)
 	}
 	w, err := simworker.New(o)
-	must(t, err)
+	testutil.Must(t, err)
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
-	must(t, w.Start(ctx))
+	testutil.Must(t, w.Start(ctx))
 	t.Cleanup(func() {
 		if err := w.Kill(); err != nil {
 			t.Errorf("simulated worker: %v", err)
@@ -132,15 +133,15 @@ func TestRegistration_RecoveredByHeartbeat(t *testing.T) {
 			o.PullPorts, o.ReplyPort, o.HeartbeatPort = ports.Pull, ports.Reply, ports.Heartbeat
 		}
 		s := New(o)
-		must(t, s.Open())
+		testutil.Must(t, s.Open())
 		ports = s.Ports()
 		served := make(chan error, 1)
 		go func() { served <- s.Serve(context.Background()) }()
 		var once sync.Once
 		stop = func() {
 			once.Do(func() {
-				must(t, s.Close())
-				must(t, <-served)
+				testutil.Must(t, s.Close())
+				testutil.Must(t, <-served)
 			})
 		}
 		t.Cleanup(stop)
@@ -237,16 +238,16 @@ func TestRegistration_RespondsDuringShutdown(t *testing.T) {
 	wantType(t, later.call(registerMsg("later")), "RegisterRetMsg")
 	resume()
 	wantType(t, first.receive(), "RegisterRetMsg")
-	must(t, <-closed)
+	testutil.Must(t, <-closed)
 
 	// After Close, the port no longer accepts connections.
 	late, err := ts.zctx.NewSocket(zmq.DEALER)
-	must(t, err)
+	testutil.Must(t, err)
 	defer late.Close()
-	must(t, late.SetImmediate(true))
-	must(t, late.SetSndtimeo(50*time.Millisecond))
-	must(t, late.SetLinger(0))
-	must(t, late.Connect(endpoint(ts.server.Ports().Reply)))
+	testutil.Must(t, late.SetImmediate(true))
+	testutil.Must(t, late.SetSndtimeo(50*time.Millisecond))
+	testutil.Must(t, late.SetLinger(0))
+	testutil.Must(t, late.Connect(endpoint(ts.server.Ports().Reply)))
 	if _, err := late.SendMessage("", lmcache.Append(nil, registerMsg("late"))); err == nil {
 		t.Error("sending to a closed server succeeded, want an error")
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -392,7 +393,7 @@ func TestServer_SkipsBadParts(t *testing.T) {
 // TestServer_PortInUse tests that the error for an occupied port names the flag that sets it.
 func TestServer_PortInUse(t *testing.T) {
 	l, err := net.Listen("tcp4", "127.0.0.1:0")
-	must(t, err)
+	testutil.Must(t, err)
 	defer l.Close()
 	port := l.Addr().(*net.TCPAddr).Port
 	log := memlog.New()
@@ -409,7 +410,7 @@ func TestServer_PortInUse(t *testing.T) {
 		if err == nil || !strings.HasPrefix(err.Error(), want) {
 			t.Errorf("got error %v, want %q", err, want)
 		}
-		must(t, s.Close())
+		testutil.Must(t, s.Close())
 	}
 }
 
@@ -424,8 +425,8 @@ func TestServer_CloseWithoutServe(t *testing.T) {
 	if p := s.Ports(); p.Reply != 0 || p.Heartbeat != 0 || len(p.Pull) != 1 || p.Pull[0] == 0 {
 		t.Errorf("ports = %+v, want only a PULL port", p)
 	}
-	must(t, s.Close())
-	must(t, s.Close())
+	testutil.Must(t, s.Close())
+	testutil.Must(t, s.Close())
 	if err := s.Serve(context.Background()); err == nil {
 		t.Error("Serve after Close = nil, want an error")
 	}
@@ -446,7 +447,7 @@ func TestServer_CloseDrainsQueue(t *testing.T) {
 	closed := make(chan error, 1)
 	go func() { closed <- ts.server.Close() }()
 	resume()
-	must(t, <-closed)
+	testutil.Must(t, <-closed)
 	if ts.keyCount("i") != 3 {
 		t.Errorf("got %d keys after Close, want 3", ts.keyCount("i"))
 	}
@@ -467,7 +468,7 @@ func TestServer_CloseGivesUpAfterDrainTimeout(t *testing.T) {
 		st := ts.server.Stats()
 		return st.Admits == 3 && st.Reply.Active == 3
 	})
-	must(t, ts.server.Close())
+	testutil.Must(t, ts.server.Close())
 	if st := ts.server.Stats(); st.LostOperations != 3 {
 		t.Errorf("got %d operations counted as lost, want 3", st.LostOperations)
 	}

@@ -74,8 +74,8 @@ func startSingleNode(t testing.TB, state *fsm.FSM) *cluster.Node {
 	node, err := cluster.Open(t.Context(),
 		cluster.Options{DataDir: t.TempDir(), PeerAddr: "127.0.0.1:0", BootstrapExpect: 1, FSM: state,
 			Members: func() []registry.Member { return state.Registry().Members() }})
-	must(t, err)
-	t.Cleanup(func() { must(t, node.Close(context.Background())) })
+	testutil.Must(t, err)
+	t.Cleanup(func() { testutil.Must(t, node.Close(context.Background())) })
 	eventually(t, "the node leads", func() bool { return node.Ready() == nil && node.IsLeader() })
 	return node
 }
@@ -128,7 +128,7 @@ func newStorm(t testing.TB, engines, observers int, configure func(*Options)) *s
 			configure(o)
 		}
 	})
-	must(t, s.zctx.SetMaxSockets(4*engines))
+	testutil.Must(t, s.zctx.SetMaxSockets(4*engines))
 	s.engines = s.newEngines(numberedNames("engine-", engines)...)
 	s.initialHeap = testutil.LiveHeap()
 	ctx, cancel := context.WithCancel(context.Background())

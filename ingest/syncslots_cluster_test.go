@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -370,11 +371,11 @@ func TestRouter_HeartbeatWaitsForTheLeader(t *testing.T) {
 		for range 3 {
 			other.call(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}})
 		}
-		must(t, d.sock.SetRcvtimeo(20*time.Millisecond))
+		testutil.Must(t, d.sock.SetRcvtimeo(20*time.Millisecond))
 		if _, err := d.sock.RecvMessageBytes(0); err == nil {
 			t.Fatal("got a response before the leader replied, want none")
 		}
-		must(t, d.sock.SetRcvtimeo(waitTimeout))
+		testutil.Must(t, d.sock.SetRcvtimeo(waitTimeout))
 		leaderResult <- tt.leaderErr
 		resp, ok := d.receive().(*lmcache.HeartbeatRetMsg)
 		want := tt.wantCommands

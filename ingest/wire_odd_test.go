@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // recordedFrame is a row of wire-odd.jsonl: a malformed, unusual or misdirected message, and how LMCache 0.5.6 reacted
@@ -27,17 +28,17 @@ type recordedFrame struct {
 func loadRecordedFrames(t *testing.T) []recordedFrame {
 	t.Helper()
 	f, err := os.Open("../testdata/wire-odd.jsonl")
-	must(t, err)
+	testutil.Must(t, err)
 	defer f.Close()
 	var rows []recordedFrame
 	lines := bufio.NewScanner(f)
 	lines.Buffer(nil, 1<<20)
 	for lines.Scan() {
 		var row recordedFrame
-		must(t, json.Unmarshal(lines.Bytes(), &row))
+		testutil.Must(t, json.Unmarshal(lines.Bytes(), &row))
 		rows = append(rows, row)
 	}
-	must(t, lines.Err())
+	testutil.Must(t, lines.Err())
 	if len(rows) < 150 {
 		t.Fatalf("got %d rows, want at least 150", len(rows))
 	}
@@ -57,7 +58,7 @@ func (o recordedFrame) frames(t *testing.T, delimiter bool) [][]byte {
 	}
 	for _, s := range texts {
 		b, err := hex.DecodeString(s)
-		must(t, err)
+		testutil.Must(t, err)
 		out = append(out, b)
 	}
 	return out

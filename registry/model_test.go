@@ -7,6 +7,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/refmodel"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -88,13 +89,6 @@ func (f *modelFixture) drawTimestamp(t *rapid.T) registry.Micros {
 	return f.now
 }
 
-func must(t *rapid.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // wantSame checks that a change has returned the same result on both registries.
 func wantSame[R any](t *rapid.T, fromReg, fromVariant R) {
 	t.Helper()
@@ -107,7 +101,7 @@ func (f *modelFixture) check(t *rapid.T) {
 	if f.reg.Digest() != f.variant.Digest() {
 		t.Fatalf("digests differ (-registry +variant):\n%s", cmp.Diff(f.reg.State(), f.variant.State()))
 	}
-	must(t, f.model.Check(f.reg))
+	testutil.Must(t, f.model.Check(f.reg))
 }
 
 func (f *modelFixture) register(t *rapid.T) {
@@ -289,8 +283,8 @@ func (f *modelFixture) raiseLevel(t *rapid.T) {
 
 func (f *modelFixture) lookup(t *rapid.T) {
 	keys := anyKeys.Draw(t, "keys")
-	must(t, f.model.CheckLookup(f.reg, "", keys))
-	must(t, f.model.CheckLookup(f.variant, anyInstance.Draw(t, "instance"), keys))
+	testutil.Must(t, f.model.CheckLookup(f.reg, "", keys))
+	testutil.Must(t, f.model.CheckLookup(f.variant, anyInstance.Draw(t, "instance"), keys))
 }
 
 func (f *modelFixture) p2pLookup(t *rapid.T) {
@@ -299,6 +293,6 @@ func (f *modelFixture) p2pLookup(t *rapid.T) {
 		Instance: rapid.SampledFrom([]string{"a", "x"}).Draw(t, "requester"),
 		Worker:   rapid.Int64Range(0, 2).Draw(t, "rank"),
 	}
-	must(t, f.model.CheckP2PLookup(f.reg, requester, keys))
-	must(t, f.model.CheckP2PLookup(f.variant, requester, keys))
+	testutil.Must(t, f.model.CheckP2PLookup(f.reg, requester, keys))
+	testutil.Must(t, f.model.CheckP2PLookup(f.variant, requester, keys))
 }

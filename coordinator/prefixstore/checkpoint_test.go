@@ -21,14 +21,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/fsm/companion"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // dataDir is a directory with a durable store's file and its snapshots.
 type dataDir struct {
@@ -54,10 +48,10 @@ func (d *dataDir) start(o Options, snapshot string) *Store {
 	o.Path, o.Durable, o.Hash = d.file("prefixes.dat"), true, blake3.Next
 	o.FreeSpace = func(string) (int64, error) { return d.free.Load(), nil }
 	s := New(o)
-	d.stop = func() { must(d.t, s.Close()) }
-	must(d.t, s.Recover(d.path))
+	d.stop = func() { testutil.Must(d.t, s.Close()) }
+	testutil.Must(d.t, s.Recover(d.path))
 	if snapshot != "" {
-		must(d.t, s.LoadCheckpoint(d.file(snapshot)))
+		testutil.Must(d.t, s.LoadCheckpoint(d.file(snapshot)))
 		s.ImportDone()
 	}
 	return s
@@ -67,24 +61,24 @@ func (d *dataDir) start(o Options, snapshot string) *Store {
 func takeSnapshot(t testing.TB, s *Store, snapshot string, meanwhile func()) {
 	t.Helper()
 	unfinished := snapshot + companion.UnfinishedSuffix
-	must(t, os.Mkdir(unfinished, 0o700))
+	testutil.Must(t, os.Mkdir(unfinished, 0o700))
 	var content bytes.Buffer
-	must(t, s.WriteCheckpoint(snapshot, writerFunc(func(p []byte) (int, error) {
+	testutil.Must(t, s.WriteCheckpoint(snapshot, writerFunc(func(p []byte) (int, error) {
 		if meanwhile != nil {
 			meanwhile()
 			s.Prune()
 		}
 		return content.Write(p)
 	})))
-	must(t, os.WriteFile(filepath.Join(unfinished, companion.FileName), content.Bytes(), 0o600))
-	must(t, os.Rename(unfinished, snapshot))
+	testutil.Must(t, os.WriteFile(filepath.Join(unfinished, companion.FileName), content.Bytes(), 0o600))
+	testutil.Must(t, os.Rename(unfinished, snapshot))
 }
 
 // receive returns a store with the content that a peer receives from a reader that promises size bytes.
 func receive(t testing.TB, content io.ReadCloser, size int64) *Store {
 	t.Helper()
 	data, err := io.ReadAll(content)
-	must(t, errors.Join(err, content.Close()))
+	testutil.Must(t, errors.Join(err, content.Close()))
 	if int64(len(data)) != size {
 		t.Fatalf("got %d bytes of content, want %d", len(data), size)
 	}
@@ -93,7 +87,7 @@ func receive(t testing.TB, content io.ReadCloser, size int64) *Store {
 		if kind := r.Byte(); kind != BlockKind {
 			t.Fatalf("got a block of kind %d, want %d", kind, BlockKind)
 		}
-		must(t, errors.Join(peer.Import(r.RawString("records", maxFrameSize)), r.Err))
+		testutil.Must(t, errors.Join(peer.Import(r.RawString("records", maxFrameSize)), r.Err))
 	}
 	return peer
 }
@@ -102,7 +96,7 @@ func receive(t testing.TB, content io.ReadCloser, size int64) *Store {
 func send(t testing.TB, s *Store, snapshot string) *Store {
 	t.Helper()
 	content, size, err := s.OpenContent(snapshot)
-	must(t, err)
+	testutil.Must(t, err)
 	return receive(t, content, size)
 }
 
@@ -138,11 +132,11 @@ func TestRestartAndSnapshotCopyNoWrittenTokenIDs(t *testing.T) {
 		var copied atomic.Int64
 		synctest.Wait()
 		s.file.handle = countingFile{s.file.handle, &copied}
-		must(t, s.LoadCheckpoint(d.file("a")))
+		testutil.Must(t, s.LoadCheckpoint(d.file("a")))
 		takeSnapshot(t, s, d.file("b"), nil)
 		synctest.Wait()
 		index, err := os.Stat(d.file("b/" + companion.FileName))
-		must(t, err)
+		testutil.Must(t, err)
 		if limit := s.Stats().LiveBytes / 8; copied.Load() != 0 || index.Size() > limit {
 			t.Errorf("got %d bytes of file I/O and an index of %d bytes, want 0 and at most %d",
 				copied.Load(), index.Size(), limit)
@@ -162,7 +156,7 @@ func TestRestartAndSnapshotCopyNoWrittenTokenIDs(t *testing.T) {
 func TestStoreLeavesTheFileAloneUnlessItOwnsTheDirectory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d, chunks := newDataDir(t), segmentChunks(6)
-		must(t, os.WriteFile(d.file("prefixes.dat"), []byte("in use"), 0o600))
+		testutil.Must(t, os.WriteFile(d.file("prefixes.dat"), []byte("in use"), 0o600))
 		s := New(Options{Path: d.file("prefixes.dat"), Durable: true,
 			FreeSpace: func(string) (int64, error) { return 1 << 40, nil }})
 		wantSize := func(when string, want int64) {
@@ -174,13 +168,13 @@ func TestStoreLeavesTheFileAloneUnlessItOwnsTheDirectory(t *testing.T) {
 		}
 		putAll(s, chunks[:3]) // The last one stays in the active segment.
 		wantSize("before Recover", int64(len("in use")))
-		must(t, s.Recover(d.path))
+		testutil.Must(t, s.Recover(d.path))
 		wantSize("after Recover", 2*segmentSize)
-		must(t, s.Release())
+		testutil.Must(t, s.Release())
 		putAll(s, chunks[3:])
 		wantIntact(t, s, chunks, len(chunks))
 		s.Reset()
-		must(t, s.Close())
+		testutil.Must(t, s.Close())
 		wantSize("after Release", 2*segmentSize)
 	})
 }
@@ -193,8 +187,8 @@ func TestTransferOutlivesItsSnapshot(t *testing.T) {
 		synctest.Wait()
 		takeSnapshot(t, s, d.file("a"), nil)
 		content, size, err := s.OpenContent(d.file("a"))
-		must(t, err)
-		must(t, os.RemoveAll(d.file("a")))
+		testutil.Must(t, err)
+		testutil.Must(t, os.RemoveAll(d.file("a")))
 		s.Prune()
 		s.Reset()
 		putAll(s, extend(random, nil, 3000))
@@ -216,7 +210,7 @@ func TestTransferFailsIfTheStoreIsClosed(t *testing.T) {
 		synctest.Wait()
 		takeSnapshot(t, s, d.file("a"), nil)
 		content, _, err := s.OpenContent(d.file("a"))
-		must(t, err)
+		testutil.Must(t, err)
 		defer content.Close()
 		d.start(Options{}, "")
 		if _, err := io.ReadAll(content); !errors.Is(err, os.ErrClosed) {
@@ -257,7 +251,7 @@ func TestDamagedFileCostsOnlyTheAffectedChunks(t *testing.T) {
 				putAll(peer, prompt)
 				synctest.Wait()
 				takeSnapshot(t, s, d.file("a"), nil)
-				must(t, c.damage(s.opts.Path))
+				testutil.Must(t, c.damage(s.opts.Path))
 
 				s = d.start(Options{}, "a")
 				if got := s.Stats().Damaged; got != uint64(c.atStart) {
@@ -271,7 +265,7 @@ func TestDamagedFileCostsOnlyTheAffectedChunks(t *testing.T) {
 				wantIntact(t, send(t, s, d.file("a")), prompt, len(prompt)-c.lost)
 
 				_, err := s.Fetch(t.Context(), hashesOf(prompt), peerOf(peer))
-				must(t, err)
+				testutil.Must(t, err)
 				synctest.Wait()
 				wantIntact(t, send(t, s, d.file("a")), prompt, len(prompt))
 				takeSnapshot(t, s, d.file("b"), nil)
@@ -290,7 +284,7 @@ func TestDamagedCheckpointIsRefusedAndKeepsItsSlots(t *testing.T) {
 		takeSnapshot(t, s, d.file("a"), nil)
 		path := d.file("a/" + companion.FileName)
 		intact, err := os.ReadFile(path)
-		must(t, err)
+		testutil.Must(t, err)
 		// The checkpoint is empty, truncated or zeroed, or has one flipped bit: in the header of the first frame,
 		// in the entries, in the summary or in the trailer.
 		variants := [][]byte{nil, intact[:len(intact)/2], intact[:len(intact)-1], make([]byte, len(intact))}
@@ -300,13 +294,13 @@ func TestDamagedCheckpointIsRefusedAndKeepsItsSlots(t *testing.T) {
 			variants = append(variants, flipped)
 		}
 		for i, damaged := range variants {
-			must(t, os.WriteFile(path, damaged, 0o600))
+			testutil.Must(t, os.WriteFile(path, damaged, 0o600))
 			err := d.start(Options{}, "").LoadCheckpoint(d.file("a"))
 			if err == nil || !strings.Contains(err.Error(), path+" is damaged") {
 				t.Errorf("variant %d: got error %v, want one that names the damaged file", i, err)
 			}
 		}
-		must(t, os.WriteFile(path, intact, 0o600))
+		testutil.Must(t, os.WriteFile(path, intact, 0o600))
 		wantIntact(t, d.start(Options{}, "a"), prompt, len(prompt))
 	})
 }
@@ -328,7 +322,7 @@ func TestLowDiskCostsNoStoredTokenIDs(t *testing.T) {
 			other.free.Store(owedReserve)
 			receiver := other.start(Options{}, "")
 			for block := range s.Export() {
-				must(d.t, receiver.Import(block))
+				testutil.Must(d.t, receiver.Import(block))
 			}
 			return receiver
 		},
@@ -398,7 +392,7 @@ func TestSnapshotHintFollowsALargeImport(t *testing.T) {
 	d, record := newDataDir(t), appendRecord(nil, &segmentChunks(1)[0])
 	s := d.start(Options{}, "")
 	for range minImportForHint / segmentSize {
-		must(t, s.Import(record))
+		testutil.Must(t, s.Import(record))
 	}
 	during := s.TakeSnapshotHint()
 	s.ImportDone()
@@ -419,12 +413,12 @@ func TestSnapshotsAndErasureRunBesideIngest(t *testing.T) {
 		for round := range 4 {
 			others.Go(func() { putAll(s, evicted) })
 			others.Go(func() { collectFully(s, kept) })
-			must(t, s.Scrub(t.Context()))
+			testutil.Must(t, s.Scrub(t.Context()))
 			snapshot := d.file(fmt.Sprint(round))
 			takeSnapshot(t, s, snapshot, nil)
-			must(t, os.RemoveAll(d.file(fmt.Sprint(round-1))))
+			testutil.Must(t, os.RemoveAll(d.file(fmt.Sprint(round-1))))
 			others.Go(func() { wantIntact(t, s, kept, len(kept)) })
-			must(t, s.Wipe(t.Context()))
+			testutil.Must(t, s.Wipe(t.Context()))
 			wantIntact(t, send(t, s, snapshot), kept, len(kept))
 			others.Wait()
 			time.Sleep(time.Second)

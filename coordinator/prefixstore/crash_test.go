@@ -12,6 +12,8 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 const simPageSize = 64 << 10
@@ -100,7 +102,7 @@ func openOnSimFile(t *testing.T, dir string, file *simFile) *Store {
 	s := New(Options{FreeSpace: func(string) (int64, error) { return 1 << 40, nil }})
 	s.opts.Path, s.opts.Durable = filepath.Join(dir, "prefixes.dat"), true
 	s.openFile = func(string, int) (fileHandle, error) { return file, nil }
-	must(t, s.Recover(dir))
+	testutil.Must(t, s.Recover(dir))
 	return s
 }
 
@@ -124,7 +126,7 @@ func (c *crashScenario) restart(image diskImage, snapshot string) (*Store, *simF
 	file := &simFile{current: image, synced: image.clone(), changed: func(string) {}}
 	s := openOnSimFile(c.t, c.dir, file)
 	if snapshot != "" {
-		must(c.t, s.LoadCheckpoint(snapshot))
+		testutil.Must(c.t, s.LoadCheckpoint(snapshot))
 		s.ImportDone()
 	}
 	putAll(s, c.log[c.snapshots[snapshot]:])
@@ -171,7 +173,7 @@ func (c *crashScenario) churn(prompts int) {
 	}
 	for range c.random.IntN(4) {
 		_, err := c.store.writeNext()
-		must(c.t, err)
+		testutil.Must(c.t, err)
 	}
 	if c.random.IntN(2) == 0 {
 		collectFully(c.store, slices.Concat(c.inUse...))
@@ -191,7 +193,7 @@ func (c *crashScenario) snapshot(keep int) {
 	c.snapshots[snapshot] = covered
 	c.crash("snapshot")
 	for _, old := range slices.Sorted(maps.Keys(c.snapshots))[:max(len(c.snapshots)-keep, 0)] {
-		must(c.t, os.RemoveAll(old))
+		testutil.Must(c.t, os.RemoveAll(old))
 		delete(c.snapshots, old)
 	}
 	c.store.Prune()
@@ -213,7 +215,7 @@ func TestCrashAtAnyStepLosesNoTokenIDs(t *testing.T) {
 				c.store, c.file = c.restart(c.file.afterCrash(c.random, 0.5), newest)
 				c.file.changed = c.crash
 			case 6:
-				must(t, c.store.Erase(t.Context(), hashesOf(slices.Concat(c.inUse...))))
+				testutil.Must(t, c.store.Erase(t.Context(), hashesOf(slices.Concat(c.inUse...))))
 				c.snapshot(1)
 				wipes := 0
 				c.file.changed = func(string) {
@@ -222,7 +224,7 @@ func TestCrashAtAnyStepLosesNoTokenIDs(t *testing.T) {
 						c.crash("wipe")
 					}
 				}
-				must(t, c.store.Wipe(t.Context()))
+				testutil.Must(t, c.store.Wipe(t.Context()))
 				c.file.changed = c.crash
 			}
 		}

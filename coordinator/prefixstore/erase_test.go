@@ -12,6 +12,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 // countOnDisk returns how many of the chunks have the first bytes of their token IDs in a file below the directory.
@@ -21,7 +23,7 @@ func (d *dataDir) countOnDisk(chunks []Chunk) int {
 	for _, c := range chunks {
 		wanted[[length]byte(c.Packed)] = true
 	}
-	must(d.t, filepath.WalkDir(d.path, func(path string, e fs.DirEntry, err error) error {
+	testutil.Must(d.t, filepath.WalkDir(d.path, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() {
 			return err
 		}
@@ -92,17 +94,17 @@ func (v erasureVariant) run(t *testing.T) {
 	}
 	s.IndexFragments(chunkSize)
 	transfer, _, err := s.OpenContent(d.file("old"))
-	must(t, err)
+	testutil.Must(t, err)
 	defer transfer.Close()
 
 	inUse := kept[len(kept)-1:] // The last chunk keeps its ancestors.
 	if v.scrub {
 		collectFully(s, inUse)
 		synctest.Wait()
-		must(t, s.Scrub(t.Context()))
+		testutil.Must(t, s.Scrub(t.Context()))
 	} else {
 		s.Needs(secret[0].Hash) // This extends the retention period.
-		must(t, s.Erase(t.Context(), hashesOf(inUse)))
+		testutil.Must(t, s.Erase(t.Context(), hashesOf(inUse)))
 	}
 
 	// The old snapshot stays intact as long as it exists. Wiping ends its transfer.
@@ -111,8 +113,8 @@ func (v erasureVariant) run(t *testing.T) {
 		t.Errorf("got error %v while the old snapshot exists, want %v", err, errOldSnapshot)
 	}
 	wantIntact(t, send(t, s, d.file("old")), secret, len(secret))
-	must(t, os.RemoveAll(d.file("old")))
-	must(t, s.Wipe(t.Context()))
+	testutil.Must(t, os.RemoveAll(d.file("old")))
+	testutil.Must(t, s.Wipe(t.Context()))
 	if _, err := io.ReadAll(transfer); !errors.Is(err, errErased) {
 		t.Errorf("got error %v from a transfer of the old snapshot, want %v", err, errErased)
 	}
@@ -136,7 +138,7 @@ func TestEraseKeepsChunksThatAreAboutToBeUsed(t *testing.T) {
 		placedLate, storedLate := extend(random, nil, 1), extend(random, nil, 1)
 		putAll(s, placedLate)
 		began := time.Now()
-		must(t, s.Erase(t.Context(), func(yield func([]byte) bool) {
+		testutil.Must(t, s.Erase(t.Context(), func(yield func([]byte) bool) {
 			if time.Since(began) == 0 { // the first of the passes over the chunks in use
 				putAll(s, storedLate)
 			} else {
@@ -153,21 +155,21 @@ func TestEraseWaitsForAnImport(t *testing.T) {
 		imported := extend(seeded(), nil, 2)
 		putAll(s, imported)
 		var installed atomic.Bool
-		time.AfterFunc(eraseSettleTime/2, func() { must(t, s.Import(nil)) })
+		time.AfterFunc(eraseSettleTime/2, func() { testutil.Must(t, s.Import(nil)) })
 		time.AfterFunc(time.Minute, func() {
 			installed.Store(true)
 			s.ImportDone()
 		})
-		must(t, s.Erase(t.Context(), func(yield func([]byte) bool) {
+		testutil.Must(t, s.Erase(t.Context(), func(yield func([]byte) bool) {
 			if installed.Load() {
 				yield(bytes.Clone(imported[1].Hash))
 			}
 		}))
 		wantIntact(t, s, imported, len(imported))
 
-		must(t, s.Import(nil)) // This import is abandoned.
+		testutil.Must(t, s.Import(nil)) // This import is abandoned.
 		began := time.Now()
-		must(t, s.Erase(t.Context(), hashesOf(nil)))
+		testutil.Must(t, s.Erase(t.Context(), hashesOf(nil)))
 		if took := time.Since(began); took < importGrace || took > importGrace+2*eraseSettleTime {
 			t.Errorf("the erasure took %v, want about %v", took, importGrace)
 		}
@@ -183,11 +185,11 @@ func TestEraseUnlessOmittedKeepsChunksOfQueuedReports(t *testing.T) {
 		if s.Needs(queued[1].Hash) {
 			t.Fatal("the report must include the token IDs, want it to omit them")
 		}
-		must(t, s.EraseUnlessOmitted(t.Context(), hashesOf(nil)))
+		testutil.Must(t, s.EraseUnlessOmitted(t.Context(), hashesOf(nil)))
 		wantIntact(t, s, queued, len(queued))
 		wantIntact(t, s, deleted, 0)
 
-		must(t, s.Erase(t.Context(), hashesOf(nil)))
+		testutil.Must(t, s.Erase(t.Context(), hashesOf(nil)))
 		wantIntact(t, s, queued, 0)
 	})
 }

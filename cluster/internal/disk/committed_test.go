@@ -14,7 +14,7 @@ func TestCommitted_RoundTripAndCorruption(t *testing.T) {
 	open := func() *Committed {
 		t.Helper()
 		c, err := dir.OpenCommitted()
-		must(t, err)
+		testutil.Must(t, err)
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}
@@ -24,23 +24,23 @@ func TestCommitted_RoundTripAndCorruption(t *testing.T) {
 	}
 	want := EntryID{Index: 1<<64 - 1, Term: 7}
 	for _, e := range []EntryID{{5, 6}, {12345, 7}, want} {
-		must(t, c.Save(e))
+		testutil.Must(t, c.Save(e))
 	}
 	if e, err := open().Load(); err != nil || e != want { // as after a kill: c is still open
 		t.Errorf("got %+v, %v, want %+v", e, err, want)
 	}
 	good, err := os.ReadFile(dir.File(CommittedFile))
-	must(t, err)
+	testutil.Must(t, err)
 	for at := range good {
 		bad := append([]byte(nil), good...)
 		bad[at] ^= 1
-		must(t, os.WriteFile(dir.File(CommittedFile), bad, 0o600))
+		testutil.Must(t, os.WriteFile(dir.File(CommittedFile), bad, 0o600))
 		if e, err := open().Load(); err == nil {
 			t.Errorf("byte %d changed: got %+v, want an error", at, e)
 		}
 	}
 	for _, size := range []int{1, len(good) / 2, len(good) - 1} {
-		must(t, os.WriteFile(dir.File(CommittedFile), good[:size], 0o600))
+		testutil.Must(t, os.WriteFile(dir.File(CommittedFile), good[:size], 0o600))
 		if e, err := open().Load(); err == nil {
 			t.Errorf("truncated to %d bytes: got %+v, want an error", size, e)
 		}

@@ -36,13 +36,13 @@ func openTokenReplica(t *testing.T, path string) tokenReplica {
 	r.directory.OpenPrefixStore(directory.PrefixStoreOptions{Path: dir.File("prefixes.dat"), Durable: true,
 		Hash: hasher.Next})
 	store := r.directory.Prefixes()
-	t.Cleanup(func() { must(t, store.Close()) })
-	must(t, store.Recover(dir.File(SnapshotDir)))
+	t.Cleanup(func() { testutil.Must(t, store.Close()) })
+	testutil.Must(t, store.Recover(dir.File(SnapshotDir)))
 	r.FSM = fsm.New(fsm.Options{Planes: []fsm.Plane{mpfsm.Plane{Directory: r.directory}},
 		Registry: registry.Options{Shards: 1}})
 	var err error
 	r.snapshots, err = dir.OpenSnapshots(0, nil, store, hclog.NewNullLogger())
-	must(t, err)
+	testutil.Must(t, err)
 	return r
 }
 
@@ -53,10 +53,10 @@ func chunkTokens(number int) []uint32 { return slices.Repeat([]uint32{uint32(700
 func (r tokenReplica) persistSnapshot(t *testing.T) string {
 	_, transport := raft.NewInmemTransport("")
 	sink, err := r.snapshots.Create(1, 1, 1, raft.Configuration{}, 1, transport)
-	must(t, err)
+	testutil.Must(t, err)
 	snapshot, err := r.Snapshot()
-	must(t, err)
-	must(t, snapshot.Persist(sink))
+	testutil.Must(t, err)
+	testutil.Must(t, snapshot.Persist(sink))
 	snapshot.Release()
 	return sink.ID()
 }
@@ -83,8 +83,8 @@ func TestSnapshotWithCompanion(t *testing.T) {
 		}
 		_, digest := r.Digest()
 		wantRestored := func(how string, to tokenReplica, source io.ReadCloser) {
-			must(t, to.Restore(source))
-			must(t, source.Close())
+			testutil.Must(t, to.Restore(source))
+			testutil.Must(t, source.Close())
 			if _, got := to.Digest(); got != digest {
 				t.Errorf("%+v, %s: got digest %v, want %v", tt, how, got, digest)
 			}
@@ -104,10 +104,10 @@ func TestSnapshotWithCompanion(t *testing.T) {
 
 		// A peer receives the complete form of the snapshot, which counts as a transfer if there is a companion file.
 		meta, source, err := r.snapshots.Open(id)
-		must(t, err)
+		testutil.Must(t, err)
 		complete, err := io.ReadAll(source)
-		must(t, err)
-		must(t, source.Close())
+		testutil.Must(t, err)
+		testutil.Must(t, source.Close())
 		if int64(len(complete)) != meta.Size {
 			t.Errorf("%+v: got %d bytes, want the announced %d", tt, len(complete), meta.Size)
 		}
@@ -118,10 +118,10 @@ func TestSnapshotWithCompanion(t *testing.T) {
 		}
 
 		// After a restart, the replica reads its own files, which is not a transfer.
-		must(t, r.directory.Prefixes().Release())
+		testutil.Must(t, r.directory.Prefixes().Release())
 		restarted := openTokenReplica(t, path)
 		_, source, err = restarted.snapshots.Open(id)
-		must(t, err)
+		testutil.Must(t, err)
 		wantRestored("restart", restarted, source)
 		if got := restarted.snapshots.TransferSize(); got != 0 {
 			t.Errorf("%+v: got a transfer size of %d after a restart, want 0", tt, got)
@@ -167,8 +167,8 @@ func TestTransfers_CountUntilReceiverCatchesUp(t *testing.T) {
 func writeEmptySnapshot(t *testing.T, files *snapshotFiles, index uint64) string {
 	_, transport := raft.NewInmemTransport("")
 	sink, err := files.Create(1, index, 1, raft.Configuration{}, 1, transport)
-	must(t, err)
-	must(t, sink.Close())
+	testutil.Must(t, err)
+	testutil.Must(t, sink.Close())
 	return filepath.Join(files.dir, sink.ID())
 }
 
@@ -177,8 +177,8 @@ func writeEmptySnapshot(t *testing.T, files *snapshotFiles, index uint64) string
 func TestSnapshotFiles_RemovesSnapshotWithoutMetadata(t *testing.T) {
 	files := openTokenReplica(t, testutil.MemoryDir(t)).snapshots.(*snapshotFiles)
 	broken, foreign := writeEmptySnapshot(t, files, 1), filepath.Join(files.dir, "1-1-1.copy")
-	must(t, os.Remove(filepath.Join(broken, "meta.json")))
-	must(t, os.Mkdir(foreign, 0o700))
+	testutil.Must(t, os.Remove(filepath.Join(broken, "meta.json")))
+	testutil.Must(t, os.Mkdir(foreign, 0o700))
 	want := []string{foreign, writeEmptySnapshot(t, files, 2), writeEmptySnapshot(t, files, 3)}
 	if got, _ := filepath.Glob(filepath.Join(files.dir, "*")); !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
@@ -201,8 +201,8 @@ func TestSnapshotFiles_FullDiskKeepsFallback(t *testing.T) {
 	older := writeEmptySnapshot(t, files, 1)
 	writeEmptySnapshot(t, files, 2)
 	_, source, err := files.Open(filepath.Base(older))
-	must(t, err)
-	must(t, source.Close())
+	testutil.Must(t, err)
+	testutil.Must(t, source.Close())
 	wantAfterMakeRoom(2)
 	writeEmptySnapshot(t, files, 3)
 	wantAfterMakeRoom(1)

@@ -32,10 +32,10 @@ func TestReadDir(t *testing.T) {
 	}
 	valid := string(EntryID{Index: 7, Term: 2}.appendText(nil))
 	for text, committed := range map[string]uint64{valid: 7, strings.Replace(valid, "7", "9", 1): 0, "": 0} {
-		must(t, os.WriteFile(filepath.Join(path, CommittedFile), []byte(text), 0o600))
+		testutil.Must(t, os.WriteFile(filepath.Join(path, CommittedFile), []byte(text), 0o600))
 		state := &textState{}
 		d, err := ReadDir(path, state)
-		must(t, err)
+		testutil.Must(t, err)
 		if len(d.Snapshots) != 1 || string(state.text) != "state" || len(d.Servers) != 1 || d.Committed != committed {
 			t.Errorf("%q: got %+v with state %q, want one snapshot, one server and commit index %d", text, d,
 				state.text, committed)

@@ -18,9 +18,9 @@ func TestSnapshots_RespectTheReserve(t *testing.T) {
 	madeRoom := 0
 	write := func(reserve int64, index uint64) error {
 		store, err := d.OpenSnapshots(reserve, func() { madeRoom++ }, nil, hclog.NewNullLogger())
-		must(t, err)
+		testutil.Must(t, err)
 		sink, err := store.Create(raft.SnapshotVersionMax, index, 1, raft.Configuration{}, 1, &raft.InmemTransport{})
-		must(t, err)
+		testutil.Must(t, err)
 		if _, err := sink.Write(make([]byte, 2<<20)); err != nil {
 			return errors.Join(err, sink.Cancel())
 		}

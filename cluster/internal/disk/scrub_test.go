@@ -31,22 +31,15 @@ func filesContain(t *testing.T, dir, marker string) (found bool) {
 		found = found || bytes.Contains(content, []byte(marker))
 		return err
 	})
-	must(t, err)
+	testutil.Must(t, err)
 	return found
 }
 
 func openWatchedLog(t *testing.T, dir, kind string) *WatchedStore {
 	t.Helper()
 	store, path, err := (&Dir{Path: dir}).OpenLog(kind, hclog.NewNullLogger())
-	must(t, err)
+	testutil.Must(t, err)
 	return &WatchedStore{Store: store, Path: path, Limit: time.Hour, Fatal: func(err error) { t.Error(err) }}
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // TestScrub_RemovesDeletedEntriesWhileRaftAppends tests that Scrub removes the data of deleted entries from the files,
@@ -61,11 +54,11 @@ func TestScrub_RemovesDeletedEntriesWhileRaftAppends(t *testing.T) {
 			for index := uint64(1); index <= deleted; index++ {
 				entries = append(entries, markedEntry(index, "<secret>"))
 			}
-			must(t, w.StoreLogs(append(entries, markedEntry(deleted+1, "<public>"))))
+			testutil.Must(t, w.StoreLogs(append(entries, markedEntry(deleted+1, "<public>"))))
 			for _, key := range stableKeys {
-				must(t, w.SetUint64(key, uint64(len(key))))
+				testutil.Must(t, w.SetUint64(key, uint64(len(key))))
 			}
-			must(t, w.DeleteRange(1, deleted))
+			testutil.Must(t, w.DeleteRange(1, deleted))
 			if !filesContain(t, dir, "<secret>") {
 				t.Fatal("before Scrub: got no deleted data in the files, want some")
 			}
@@ -80,12 +73,12 @@ func TestScrub_RemovesDeletedEntriesWhileRaftAppends(t *testing.T) {
 			})
 			err := w.Scrub(t.Context())
 			appender.Wait()
-			must(t, err)
+			testutil.Must(t, err)
 			if filesContain(t, dir, "<secret>") {
 				t.Error("after Scrub: got deleted data in the files, want none")
 			}
 
-			must(t, w.Close())
+			testutil.Must(t, w.Close())
 			w = openWatchedLog(t, dir, kind)
 			defer w.Close()
 			for index := uint64(deleted + 1); index <= last; index++ {
@@ -115,12 +108,12 @@ func TestOpenLog_RecoversInterruptedRewrite(t *testing.T) {
 		t.Run(fmt.Sprint(tt), func(t *testing.T) {
 			dir := testutil.MemoryDir(t)
 			w := openWatchedLog(t, dir, WAL)
-			must(t, w.StoreLog(markedEntry(7, "<public>")))
-			must(t, w.Close())
+			testutil.Must(t, w.StoreLog(markedEntry(7, "<public>")))
+			testutil.Must(t, w.Close())
 			if tt.complete != WALDir {
-				must(t, os.Rename(w.Path, filepath.Join(dir, tt.complete)))
+				testutil.Must(t, os.Rename(w.Path, filepath.Join(dir, tt.complete)))
 			}
-			must(t, os.Mkdir(filepath.Join(dir, tt.leftover), 0o700))
+			testutil.Must(t, os.Mkdir(filepath.Join(dir, tt.leftover), 0o700))
 
 			w = openWatchedLog(t, dir, WAL)
 			defer w.Close()

@@ -32,7 +32,7 @@ func (fullSink) Cancel() error { return syscall.ENOSPC }
 func TestSnapshotFiles_CleansUpAfterFailure(t *testing.T) {
 	dir := testutil.MemoryDir(t)
 	store, err := raft.NewFileSnapshotStoreWithLogger(dir, 2, hclog.NewNullLogger())
-	must(t, err)
+	testutil.Must(t, err)
 	_, transport := raft.NewInmemTransport("")
 	defer transport.Close()
 	for i, finish := range []func(raft.SnapshotSink) error{raft.SnapshotSink.Close, raft.SnapshotSink.Cancel} {
@@ -43,7 +43,7 @@ func TestSnapshotFiles_CleansUpAfterFailure(t *testing.T) {
 			}
 			files := &snapshotFiles{SnapshotStore: inner, dir: filepath.Join(dir, SnapshotDir)}
 			sink, err := files.Create(1, uint64(i+1), 1, raft.Configuration{}, 1, transport)
-			must(t, err)
+			testutil.Must(t, err)
 			if err := finish(sink); errors.Is(err, syscall.ENOSPC) != full {
 				t.Errorf("disk full: %t: got %v, want ENOSPC only on a full disk", full, err)
 			}

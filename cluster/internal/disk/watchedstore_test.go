@@ -143,7 +143,7 @@ func TestWatchedStore_DeletesPrefixInSteps(t *testing.T) {
 		s := &deleteRecorder{memStore: newMemStore(), monotonic: tt.monotonic}
 		appendRange(t, s, 1, 200)
 		w := &WatchedStore{Store: s, Limit: time.Minute}
-		must(t, w.DeleteRange(tt.lo, tt.hi))
+		testutil.Must(t, w.DeleteRange(tt.lo, tt.hi))
 		if fmt.Sprint(s.deleted) != fmt.Sprint(tt.want) {
 			t.Errorf("%s: got deletions %v, want %v", tt.name, s.deleted, tt.want)
 		}
@@ -154,7 +154,7 @@ func TestWatchedStore_DeletesPrefixInSteps(t *testing.T) {
 // Each step costs a disk write.
 func TestWatchedStore_DeletesOverAGap(t *testing.T) {
 	s, err := boltlog.Open(filepath.Join(testutil.MemoryDir(t), BoltFile), false)
-	must(t, err)
+	testutil.Must(t, err)
 	defer s.Close()
 	const gapEnd = 100_000_000
 	appendRange(t, s, 1, 100)
@@ -168,7 +168,7 @@ func TestWatchedStore_DeletesOverAGap(t *testing.T) {
 			}
 		}
 	}}
-	must(t, w.DeleteRange(1, gapEnd+49))
+	testutil.Must(t, w.DeleteRange(1, gapEnd+49))
 	if first, err := s.FirstIndex(); err != nil || first != gapEnd+50 {
 		t.Errorf("first index: got %d, %v, want %d", first, err, gapEnd+50)
 	}
@@ -180,7 +180,7 @@ func appendRange(t *testing.T, s raft.LogStore, from, to uint64) {
 	for i := from; i <= to; i++ {
 		logs = append(logs, &raft.Log{Index: i})
 	}
-	must(t, s.StoreLogs(logs))
+	testutil.Must(t, s.StoreLogs(logs))
 }
 
 // TestWatchedStore_AppendsAfterAGap tests that both log stores accept the entries that follow an installed snapshot.
@@ -188,7 +188,7 @@ func appendRange(t *testing.T, s raft.LogStore, from, to uint64) {
 func TestWatchedStore_AppendsAfterAGap(t *testing.T) {
 	for store, first := range map[string]uint64{Bolt: 1, WAL: 1000} {
 		s, path, err := (&Dir{Path: testutil.MemoryDir(t)}).OpenLog(store, hclog.NewNullLogger())
-		must(t, err)
+		testutil.Must(t, err)
 		w := &WatchedStore{Store: s, Path: path, Limit: time.Minute}
 		appendRange(t, w, 1, 10)
 		appendRange(t, w, 11, 20)

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 var errMismatch = errors.New("the key does not match the certificate")
@@ -34,7 +36,7 @@ func newKeyPair(t *testing.T) *keyPair {
 	report := func(err error) { p.reported = append(p.reported, err) }
 	var err error
 	p.value, err = New(p.load, report, p.certFile, p.keyFile)
-	must(t, err)
+	testutil.Must(t, err)
 	return p
 }
 
@@ -83,17 +85,10 @@ func (p *keyPair) getTwice(want outcome) {
 	}
 }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func writeFile(t *testing.T, name, content string, modTime time.Time) {
 	t.Helper()
-	must(t, os.WriteFile(name, []byte(content), 0o600))
-	must(t, os.Chtimes(name, modTime, modTime))
+	testutil.Must(t, os.WriteFile(name, []byte(content), 0o600))
+	testutil.Must(t, os.Chtimes(name, modTime, modTime))
 }
 
 func TestValue_DoesNotReloadUnchangedFiles(t *testing.T) {
@@ -115,7 +110,7 @@ func TestValue_KeepsTheOldValueUntilBothFilesHaveChanged(t *testing.T) {
 func TestValue_KeepsTheOldValueWhileAFileIsMissing(t *testing.T) {
 	p := newKeyPair(t)
 
-	must(t, os.Remove(p.keyFile))
+	testutil.Must(t, os.Remove(p.keyFile))
 	p.getTwice(outcome{value: "old", loads: 2, reported: []error{os.ErrNotExist}})
 
 	p.write(p.keyFile, "old")
@@ -147,12 +142,12 @@ func TestValue_NoticesAChangeWithTheSameSizeAndTime(t *testing.T) {
 		},
 		"replaced by a rename": func(t *testing.T, file string) {
 			writeFile(t, file+".new", "new", modTime)
-			must(t, os.Rename(file+".new", file))
+			testutil.Must(t, os.Rename(file+".new", file))
 		},
 		"replaced by a symbolic link": func(t *testing.T, file string) {
 			writeFile(t, file+".new", "new", modTime)
-			must(t, os.Remove(file))
-			must(t, os.Symlink(file+".new", file))
+			testutil.Must(t, os.Remove(file))
+			testutil.Must(t, os.Symlink(file+".new", file))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -163,7 +158,7 @@ func TestValue_NoticesAChangeWithTheSameSizeAndTime(t *testing.T) {
 				return string(content), err
 			}
 			value, err := New(load, func(err error) { t.Error(err) }, file)
-			must(t, err)
+			testutil.Must(t, err)
 
 			update(t, file)
 			if got := value.Get(); got != "new" {
@@ -178,9 +173,9 @@ func TestValue_NoticesAChangeWithTheSameSizeAndTime(t *testing.T) {
 func awaitLaterChangeTime(t *testing.T, file string) {
 	t.Helper()
 	var before, probe unix.Stat_t
-	must(t, unix.Stat(file, &before))
+	testutil.Must(t, unix.Stat(file, &before))
 	for probe.Ctim.Nano() <= before.Ctim.Nano() {
-		must(t, os.WriteFile(file+".probe", []byte("probe"), 0o600))
-		must(t, unix.Stat(file+".probe", &probe))
+		testutil.Must(t, os.WriteFile(file+".probe", []byte("probe"), 0o600))
+		testutil.Must(t, unix.Stat(file+".probe", &probe))
 	}
 }

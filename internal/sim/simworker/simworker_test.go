@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
@@ -34,12 +35,12 @@ func startController(t *testing.T) *controller {
 	log := memlog.New()
 	s := ingest.New(ingest.Options{Submitter: log, State: log, Session: registry.SessionID{1}, Host: "127.0.0.1",
 		PullPorts: []int{ingest.AnyPort}, ReplyPort: ingest.AnyPort, HeartbeatPort: ingest.AnyPort})
-	must(t, s.Open())
+	testutil.Must(t, s.Open())
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(context.Background()) }()
 	t.Cleanup(func() {
-		must(t, s.Close())
-		must(t, <-served)
+		testutil.Must(t, s.Close())
+		testutil.Must(t, <-served)
 	})
 	return &controller{t, s, log}
 }
@@ -60,9 +61,9 @@ func (c *controller) worker(name string, change func(*simworker.Options)) *simwo
 		change(&o)
 	}
 	w, err := simworker.New(o)
-	must(c.t, err)
-	must(c.t, w.Start(context.Background()))
-	c.t.Cleanup(func() { must(c.t, w.Stop()) })
+	testutil.Must(c.t, err)
+	testutil.Must(c.t, w.Start(context.Background()))
+	c.t.Cleanup(func() { testutil.Must(c.t, w.Stop()) })
 	return w
 }
 
@@ -96,13 +97,6 @@ func (c *controller) awaitIndex(ws ...*simworker.Worker) {
 	}
 }
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 var eventually = memlog.Eventually
 
 func tokens(from, n int) []int64 {
@@ -118,18 +112,18 @@ func command(t *testing.T, w *simworker.Worker, kind zmq.Type, frame []byte,
 	wait time.Duration) (lmcache.Message, []byte, error) {
 	t.Helper()
 	sock, err := zmq.NewSocket(kind)
-	must(t, err)
+	testutil.Must(t, err)
 	defer sock.Close()
-	must(t, sock.SetLinger(0))
-	must(t, sock.SetRcvtimeo(wait))
-	must(t, sock.Connect("tcp://"+addr(w.Port())))
+	testutil.Must(t, sock.SetLinger(0))
+	testutil.Must(t, sock.SetRcvtimeo(wait))
+	testutil.Must(t, sock.Connect("tcp://"+addr(w.Port())))
 	received := len(w.Received())
 	if kind == zmq.DEALER {
 		_, err = sock.SendMessage("", frame)
 	} else {
 		_, err = sock.SendMessage(frame)
 	}
-	must(t, err)
+	testutil.Must(t, err)
 	eventually(t, "the worker has received the command", func() bool { return len(w.Received()) > received })
 	answer, err := sock.RecvMessageBytes(0)
 	if err != nil {
@@ -143,7 +137,7 @@ func command(t *testing.T, w *simworker.Worker, kind zmq.Type, frame []byte,
 func do(t *testing.T, w *simworker.Worker, m lmcache.Message) lmcache.Message {
 	t.Helper()
 	ret, _, err := command(t, w, zmq.REQ, lmcache.Append(nil, m), time.Minute)
-	must(t, err)
+	testutil.Must(t, err)
 	return ret
 }
 
@@ -490,8 +484,8 @@ func TestFleet_SameSeedSameChunks(t *testing.T) {
 		f, err := simworker.NewFleet(simworker.FleetOptions{Instances: 3, Ranks: 2, Seed: seed,
 			Endpoints: []simworker.Endpoint{c.endpoint()},
 			Worker:    simworker.Options{Capacity: 40, ChunkSize: 16, Sync: quickSync}})
-		must(t, err)
-		must(t, f.Start(context.Background()))
+		testutil.Must(t, err)
+		testutil.Must(t, f.Start(context.Background()))
 		for range 60 {
 			f.Step()
 		}
@@ -509,12 +503,12 @@ func TestFleet_SameSeedSameChunks(t *testing.T) {
 			}
 			out = append(out, fmt.Sprint(w, keys))
 		}
-		must(t, f.Restart(context.Background(), 1, 0))
+		testutil.Must(t, f.Restart(context.Background(), 1, 0))
 		if n := len(f.Worker(1, 0).Holds(simworker.LocalCPU)); n != 0 {
 			t.Errorf("got %d chunks after the restart, want 0", n)
 		}
 		c.awaitIndex(f.Workers()...)
-		must(t, f.Stop())
+		testutil.Must(t, f.Stop())
 		return out
 	}
 	first := holds(7)
@@ -531,8 +525,8 @@ func TestFleet_Run(t *testing.T) {
 	f, err := simworker.NewFleet(simworker.FleetOptions{Instances: 2, Seed: 1, Parallel: 2,
 		Endpoints: []simworker.Endpoint{c.endpoint()},
 		Worker:    simworker.Options{ChunkSize: 16, HeartbeatEvery: 5 * time.Millisecond, Sync: quickSync}})
-	must(t, err)
-	must(t, f.Start(context.Background()))
+	testutil.Must(t, err)
+	testutil.Must(t, f.Start(context.Background()))
 	ctx, cancel := context.WithCancel(context.Background())
 	ran := make(chan struct{})
 	go func() { defer close(ran); f.Run(ctx, 2000) }()
@@ -542,7 +536,7 @@ func TestFleet_Run(t *testing.T) {
 	})
 	cancel()
 	<-ran
-	must(t, f.Stop())
+	testutil.Must(t, f.Stop())
 }
 
 func TestOptions_Refusals(t *testing.T) {
@@ -562,13 +556,13 @@ func TestOptions_Refusals(t *testing.T) {
 
 func TestWorker_NobodyAnswers(t *testing.T) {
 	l, err := net.Listen("tcp4", "127.0.0.1:0") // It accepts connections, but never responds.
-	must(t, err)
+	testutil.Must(t, err)
 	defer l.Close()
 	w, err := simworker.New(simworker.Options{Instance: "a", Pull: l.Addr().String(), Reply: l.Addr().String(),
 		AnswerTimeout: 50 * time.Millisecond})
-	must(t, err)
+	testutil.Must(t, err)
 	if err := w.Start(context.Background()); err == nil {
 		t.Error("Start() = nil without a response, want an error")
 	}
-	must(t, w.Stop())
+	testutil.Must(t, w.Stop())
 }
