@@ -53,8 +53,7 @@ func (n *Node) checkState() error {
 			return err
 		}
 	} else {
-		newest.Index = list[0].Index
-		newest.Term = list[0].Term
+		newest.Index, newest.Term = list[0].Index, list[0].Term
 		if e, err := p.committed.Load(); err == nil && e.Index > newest.Index {
 			return fmt.Errorf(
 				"entry %d was committed, but the log is empty, and the newest snapshot ends with entry %d",

@@ -151,8 +151,7 @@ func (n *Node) chooseSuccessor(ctx context.Context, id string) (raft.Server, err
 			continue
 		}
 		if c := n.candidate(s.ID); best.ID == "" || c.betterThan(bestRank) {
-			best = s
-			bestRank = c
+			best, bestRank = s, c
 		}
 	}
 	switch {

@@ -74,8 +74,7 @@ func (m *move) readFacts(taken map[registry.WorkerRef]takenRoom) moveFacts {
 		old:             readOldEngineFacts(m.transfers),
 	}
 	has := pluginsOf(c, m.tasks)
-	f.sourcePlugin = has.source
-	f.destPlugin = has.dest
+	f.sourcePlugin, f.destPlugin = has.source, has.dest
 	m.readRoom(&f, taken)
 	return f
 }

@@ -143,8 +143,7 @@ func mergeRanks(pins []Pin) (merged []Pin) {
 		m.Ranks = append(m.Ranks, pin.Ranks...)
 		isOutlasted := !m.Expires || pin.Remaining < m.Remaining
 		if pin.Expires && isOutlasted {
-			m.Expires = true
-			m.Remaining = pin.Remaining
+			m.Expires, m.Remaining = true, pin.Remaining
 		}
 	}
 	slices.SortFunc(merged, func(a, b Pin) int {

@@ -166,8 +166,7 @@ func (f *FSM) applyAndAdvance(log *raft.Log) (result any, failure *RefusedError)
 		result, failure = f.apply(log)
 	}
 	if failure == nil {
-		f.index = log.Index
-		f.term = log.Term
+		f.index, f.term = log.Index, log.Term
 	}
 	f.counts.Stopped = failure != nil
 	return result, failure

@@ -39,8 +39,7 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	}
 	f.mu.Lock()
 	f.install(r)
-	f.index = r.Index
-	f.term = r.Term
+	f.index, f.term = r.Index, r.Term
 	f.incoming = nil // snapshots are never taken while a backup is being received
 	f.counts.Restores++
 	f.mu.Unlock()

@@ -26,8 +26,7 @@ var scopeFields = rest.Schema{
 
 // scopeOf returns the mask for a request's scopeFields, or an error if they do not identify one adapter.
 func scopeOf(vs rest.Values) (promptscope.Mask, error) {
-	name := vs["lora_name"].Str
-	path := vs["lora_path"].Str
+	name, path := vs["lora_name"].Str, vs["lora_path"].Str
 	tags, err := promptscope.WithAdapter(vs["tags"].Texts, name, path)
 	if err == nil && name != "" && tags[routers.TagLoRA] == "" {
 		err = errors.New("lora_name needs lora_path, the adapter's path as in vLLM's --lora-modules")

@@ -249,8 +249,7 @@ func listen(kind zmtp.Type, host string, port int, maxFrame int64, flag string) 
 	network := "tcp"
 	host = strings.Trim(host, "[]")
 	if anyHost(host) && host != "::" {
-		network = "tcp4"
-		host = "0.0.0.0"
+		network, host = "tcp4", "0.0.0.0"
 	}
 	address := net.JoinHostPort(host, strconv.Itoa(max(port, 0))) // AnyPort is -1
 	sock, err := zmtp.Listen(kind, network, address, maxFrame)

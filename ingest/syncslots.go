@@ -167,7 +167,7 @@ func (s *syncSlots) endSlots(now time.Time) {
 		switch {
 		// The sync has started (another may already be pending), or the worker is gone.
 		case !wanted || owed.Started != slot.started:
-			slot.starts = slot.starts + 1
+			slot.starts++
 			slot.unusedGrants = 0
 			slot.backoffUntil = now.Add(syncBackoff(slot.starts - syncsBeforeBackoff + 1))
 		case now.Sub(slot.grantedAt) >= slotTTL:

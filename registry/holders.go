@@ -117,8 +117,7 @@ func (r *Registry) findPeer(requester WorkerRef, keys []Key,
 
 // comparePeers orders peers for a rank, the best first.
 func comparePeers(a, b *streamRun, rank int64, now Micros) int {
-	aw := a.stream.worker
-	bw := b.stream.worker
+	aw, bw := a.stream.worker, b.stream.worker
 	return cmp.Or(
 		falseFirst(aw.Worker != rank, bw.Worker != rank),
 		falseFirst(a.stream.Location != CPULocation, b.stream.Location != CPULocation),

@@ -43,7 +43,7 @@ func (r *rollingHash) advance(n int) {
 	for i, t := range first {
 		h = h*base + uint64(next[i]) - uint64(t)*r.power
 	}
-	r.start = r.start + n
+	r.start += n
 	r.fingerprint = h
 }
 

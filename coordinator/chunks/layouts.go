@@ -109,8 +109,7 @@ func (t *Table) inferLayouts(s Space) (layouts [][]RankSet) {
 		}
 	}
 	slices.SortFunc(sets, func(a, b RankSet) int {
-		kindA := a.engineKind()
-		kindB := b.engineKind()
+		kindA, kindB := a.engineKind(), b.engineKind()
 		return cmp.Or(slices.Compare(kindA[:], kindB[:]), cmp.Compare(a.Group, b.Group), cmp.Compare(a.Ranks, b.Ranks))
 	})
 

@@ -214,16 +214,13 @@ func (e *Eraser) Confirm(ctx context.Context, request int64) []Confirmation {
 		answer := Confirmation{Replica: reply.Member, State: Behind}
 		switch p := reply.Value; {
 		case reply.Err != nil:
-			answer.State = Unreachable
-			answer.Error = reply.Err.Error()
+			answer.State, answer.Error = Unreachable, reply.Err.Error()
 		case p.Fulfilled >= request:
 			answer.State = Erased
 		case p.Error != "" && p.Working:
-			answer.State = Retrying
-			answer.Error = p.Error
+			answer.State, answer.Error = Retrying, p.Error
 		case p.Error != "":
-			answer.State = Failing
-			answer.Error = p.Error
+			answer.State, answer.Error = Failing, p.Error
 		case p.Working:
 			answer.State = Working
 		}

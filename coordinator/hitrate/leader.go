@@ -141,7 +141,7 @@ func (l *leadership) enter(next *ledger, t *target, c converter) (responseBytes 
 			t.enterReading(next, s, c)
 		} else {
 			t.scraped = false
-			t.failures = t.failures + 1
+			t.failures++
 			t.err = s.err
 			l.watcher.putBack(t.id, s.stores) // The next reading will include their loads.
 		}

@@ -15,16 +15,13 @@ func (r *reading) dropIncompleteRates(samples figures.Tokens) {
 	r.lacksHitRate = !hasServed && samples != figures.Tokens{}
 	for model, t := range r.models {
 		if !hasServed {
-			t.Requested = 0
-			t.Hit = 0
+			t.Requested, t.Hit = 0, 0
 		}
 		if !hasServed || !hasTiers {
-			t.HitL1 = 0
-			t.HitL2 = 0
+			t.HitL1, t.HitL2 = 0, 0
 		}
 		if samples.Prompt == 0 || samples.PromptHit == 0 {
-			t.Prompt = 0
-			t.PromptHit = 0
+			t.Prompt, t.PromptHit = 0, 0
 		}
 		r.models[model] = t
 	}

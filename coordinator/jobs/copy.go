@@ -153,8 +153,7 @@ func (c *copier) saveProgress(t *plan.Task) error {
 type totals struct{ keys, bytes int64 }
 
 func (t *totals) add(keys, bytes int64) {
-	t.keys = addBytes(t.keys, keys)
-	t.bytes = addBytes(t.bytes, bytes)
+	t.keys, t.bytes = addBytes(t.keys, keys), addBytes(t.bytes, bytes)
 }
 
 // unsavedTotals holds the amounts that a job could not copy, by reason.

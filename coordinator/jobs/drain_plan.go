@@ -47,8 +47,7 @@ func (d *drain) planPass(sample fleetSample) passPlan {
 
 // assessFleet judges the drained server and its peers, and limits the scope of the pass to the copies that it trusts.
 func (d *drain) assessFleet(sample fleetSample) {
-	previousScope := d.scope
-	scope := d.currentScope()
+	previousScope, scope := d.scope, d.currentScope()
 	peers := map[string]*peer{}
 	for _, server := range sample.peers {
 		p := d.assessPeer(server.ID, sample.statuses[server.ID])

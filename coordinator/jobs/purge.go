@@ -219,13 +219,12 @@ func (p *purger) count() []chunks.Usage {
 	})
 	var keys, bytes int64
 	for _, usage := range left {
-		keys = keys + usage.Keys
-		bytes = bytes + usage.Bytes
+		keys += usage.Keys
+		bytes += usage.Bytes
 	}
 	p.progress.DeletedKeys += max(p.progress.LeftKeys-keys, 0)
 	p.progress.DeletedBytes += max(p.progress.LeftBytes-bytes, 0)
-	p.progress.LeftKeys = keys
-	p.progress.LeftBytes = bytes
+	p.progress.LeftKeys, p.progress.LeftBytes = keys, bytes
 	if keys < p.fewestKeys {
 		p.fewestKeys = keys
 		p.progressAt = p.Now()

@@ -68,8 +68,7 @@ func (p *purger) deleteListed(t *plan.Task, i *inspection) error {
 		return err
 	}
 	for i.done && i.keys > 0 {
-		keys := i.keys
-		bytes := i.bytes
+		keys, bytes := i.keys, i.bytes
 		if err := p.list(t, i, true); err != nil || !i.done {
 			return err
 		}

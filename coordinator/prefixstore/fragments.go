@@ -72,9 +72,9 @@ func (f *fragments) generationOf(n *node) *fragmentGeneration {
 // totals returns the estimated memory in bytes, and the numbers of stored and stale chunks, summed over f.generations.
 func (f *fragments) totals() (size int64, chunks, stale int) {
 	for _, g := range f.generations {
-		size = size + g.bytes
-		chunks = chunks + g.chunks
-		stale = stale + g.stale
+		size += g.bytes
+		chunks += g.chunks
+		stale += g.stale
 	}
 	return size, chunks, stale
 }
@@ -326,9 +326,9 @@ func (s *Store) FragmentSize() (chunks, distinct, slots int) {
 	defer s.mu.RUnlock()
 	for _, g := range s.fragments.generations {
 		sequences, tableSlots := g.index.Size()
-		chunks = chunks + g.chunks
-		distinct = distinct + min(sequences, g.chunks)
-		slots = slots + tableSlots
+		chunks += g.chunks
+		distinct += min(sequences, g.chunks)
+		slots += tableSlots
 	}
 	return chunks, distinct, slots
 }

@@ -148,8 +148,7 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 	for i := range chunks {
 		c := &chunks[i]
 		claimed := c.Parent
-		c.Parent = nil
-		c.ParentKnown = false
+		c.Parent, c.ParentKnown = nil, false
 		if !c.valid() {
 			continue
 		}
@@ -161,11 +160,9 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 		}
 		switch {
 		case len(claimed) > 0 && v.isChildOf(c.Hash, claimed):
-			c.Parent = claimed
-			c.ParentKnown = true
+			c.Parent, c.ParentKnown = claimed, true
 		case before != nil && mayFollow(c, before) && v.isChildOf(c.Hash, before.Hash):
-			c.Parent = before.Hash
-			c.ParentKnown = true
+			c.Parent, c.ParentKnown = before.Hash, true
 		case c.Offset <= 0:
 			c.ParentKnown = v.isChildOf(c.Hash, nil)
 		}
@@ -211,8 +208,7 @@ func (r *Resolver) searchRecent(server string, c *Chunk, v *verifier, allowance 
 		for ; (tried+1)*width <= len(candidates); tried++ {
 			*allowance--
 			if parent := candidates[tried*width:][:width]; v.isChildOf(c.Hash, parent) {
-				c.Parent = bytes.Clone(parent)
-				c.ParentKnown = true
+				c.Parent, c.ParentKnown = bytes.Clone(parent), true
 				return candidates
 			}
 		}

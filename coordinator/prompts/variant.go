@@ -110,8 +110,7 @@ func (f *Finder) ChooseVariant(p chunks.Prompt, source, target string) chunks.Ta
 		}
 		score := []int{min(atSource, 1), targetRuns, targetHolds, atSource, longest}
 		if slices.Compare(score, bestScore) > 0 {
-			best = p.Tags
-			bestScore = score
+			best, bestScore = p.Tags, score
 		}
 	}
 	return best

@@ -79,8 +79,7 @@ func (p *purgeRecord) coversStore(st *store) bool {
 // checkInventory checks that a verified purge lists each tier of each server within its scope.
 func (w *world) checkInventory(p *purgeRecord, inventory purge.Inventory) {
 	inspections, _ := inventory.List()
-	l1 := map[string]bool{}
-	l2 := map[string]bool{}
+	l1, l2 := map[string]bool{}, map[string]bool{}
 	for _, i := range inspections {
 		if i.Storage == i.Server+"/l1" {
 			l1[i.Server] = true

@@ -77,7 +77,7 @@ func (w *world) newStore(name, adapter, path string, capacityObjects int) *store
 // reboot gives a local disk the boot ID of another machine, or of its own after a restart.
 func (st *store) reboot() {
 	if st.isLocal() {
-		st.id.Boot = st.id.Boot + "+"
+		st.id.Boot += "+"
 		st.hasRebooted = true
 	}
 }

@@ -18,8 +18,7 @@ var routinePaths = []string{"/pin", "/unpin", "/cache/prefetches"}
 // logMutation logs the result of a mutation that this replica has executed as the leader, or has followed. It never
 // logs the request's body, which may contain a prompt.
 func (s *Server) logMutation(m *Mutation, status int, err error) {
-	level := hclog.Info
-	message := "command succeeded"
+	level, message := hclog.Info, "command succeeded"
 	if m.automatic {
 		level = hclog.Debug
 	}

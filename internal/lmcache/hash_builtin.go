@@ -82,8 +82,7 @@ func pyTokensHash4(a, b, c, d []int64) (ha, hb, hc, hd uint64) {
 	for i := range a {
 		ta, tb, tc, td := uint64(a[i]), uint64(b[i]), uint64(c[i]), uint64(d[i])
 		if ta|tb|tc|td >= pyModulus { // one test for four; never true for token ids
-			ta = pyIntHash(int64(ta))
-			tb = pyIntHash(int64(tb))
+			ta, tb = pyIntHash(int64(ta)), pyIntHash(int64(tb))
 			tc = pyIntHash(int64(tc))
 			td = pyIntHash(int64(td))
 		}

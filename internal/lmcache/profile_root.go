@@ -122,8 +122,7 @@ func parseInt(text string) (*big.Int, bool) {
 	digits, negative := strings.CutPrefix(text, "-")
 	base := 10
 	if hex, ok := strings.CutPrefix(digits, "0x"); ok {
-		digits = hex
-		base = 16
+		digits, base = hex, 16
 	}
 	// SetString would accept a second sign. More than 100 characters are more than 256 bits
 	// in either base, and not worth parsing.

@@ -35,8 +35,7 @@ func (x *Index[V]) sweepSlots(s *shard, from, to int) {
 		if i >= len(t.slots) {
 			return
 		}
-		key := t.slots[i].key
-		val := t.slots[i].val
+		key, val := t.slots[i].key, t.slots[i].val
 		if val == 0 || val == emptySet {
 			continue
 		}

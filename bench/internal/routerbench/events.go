@@ -114,7 +114,7 @@ func (f *engineFeed) deliver(context.Context) error {
 			return err
 		}
 		s.pending = s.pending[:0]
-		s.seq = s.seq + 1
+		s.seq++
 	}
 	return nil
 }

@@ -119,8 +119,7 @@ func (env *environment) launch(program string, args ...string) (*process, error)
 	}
 	defer log.Close()
 	cmd := exec.CommandContext(env.ctx, program, args...)
-	cmd.Stdout = log
-	cmd.Stderr = log
+	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "KVCTRL_") })
 	// The programs handle one request at a time, so more threads would only spin.
 	cmd.Env = append(cmd.Env, "GOMAXPROCS=1", "GOGC=400", "TOKIO_WORKER_THREADS=1")

@@ -83,8 +83,8 @@ func zeroFreePagesFrom(file *os.File, page uint64) (next uint64, done bool, err 
 		if err != nil {
 			return 0, false, err
 		}
-		page = page + max(run, 1)
-		handled = handled + size
+		page += max(run, 1)
+		handled += size
 	}
 	return page, page >= usage.Pages, nil
 }

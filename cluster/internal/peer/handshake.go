@@ -78,8 +78,7 @@ func (p *Port) acceptHandshake(c *conn) (kind byte, err error) {
 	self := p.self()
 	answer := helloResponse{NodeID: self.NodeID, ClusterID: self.ClusterID, Run: p.hooks.Guard.Process().Run}
 	if refused != nil {
-		answer.Code = refused.Code
-		answer.Reason = refused.Reason
+		answer.Code, answer.Reason = refused.Code, refused.Reason
 		refused.helloResponse = answer
 	}
 	if _, err := c.Write(answer.frame()); err != nil {

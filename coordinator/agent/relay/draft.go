@@ -38,7 +38,7 @@ func (d *draft) Write(p []byte) (int, error) {
 	n := int64(len(p))
 	if d.isInMemory() {
 		d.memory = append(d.memory, bytes.Clone(p))
-		d.memoryBytes = d.memoryBytes + n
+		d.memoryBytes += n
 		if d.spool.memoryBytes.Add(n) > d.spool.maxMemoryBytes {
 			d.dropMemory()
 		}

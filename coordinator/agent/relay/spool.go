@@ -206,7 +206,7 @@ func (s *spool) flush() (failed int, lastErr error) {
 			continue
 		}
 		if err := s.persist(entry); err != nil {
-			failed = failed + 1
+			failed++
 			lastErr = err
 		}
 	}

@@ -325,8 +325,7 @@ func (s *Scan) step(r Request) (Response, error) {
 	r.Instance = s.Instance
 	r.Adapter = s.result.Adapter
 	if s.repair != nil {
-		r.Term = s.repair.Term
-		r.Number = s.repair.Number
+		r.Term, r.Number = s.repair.Term, s.repair.Number
 	}
 	return s.Cluster.Step(r)
 }

@@ -100,8 +100,8 @@ type amount struct{ copies, bytes int64 }
 
 func (a amount) plus(victims ...victim) amount {
 	for i := range victims {
-		a.copies = a.copies + 1
-		a.bytes = a.bytes + victims[i].size
+		a.copies++
+		a.bytes += victims[i].size
 	}
 	return a
 }

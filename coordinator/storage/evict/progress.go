@@ -76,8 +76,7 @@ func (r *round) markUnprovenDeletes(outcomes []registry.WorkerOutcome) {
 		fail := func(victims []victim, cause string) {
 			if len(victims) > 0 {
 				outcome.NumTokens = max(outcome.NumTokens-int64(len(victims)), 0)
-				outcome.State = registry.EventFailed
-				outcome.Error = cause
+				outcome.State, outcome.Error = registry.EventFailed, cause
 			}
 		}
 		for _, q := range r.requests[outcome.Instance] {

@@ -221,8 +221,7 @@ func (c *Comparer) Record(pool directory.Pool) topology.Attachment {
 
 // Compare returns the relation of two different pools.
 func (c *Comparer) Compare(x, y directory.Pool) Relation {
-	a := c.Record(x)
-	b := c.Record(y)
+	a, b := c.Record(x), c.Record(y)
 	areDirectories := l2type.Of(a.Type).Scannable && l2type.Of(b.Type).Scannable
 	haveIDs := a.Store != "" && b.Store != ""
 	switch {

@@ -268,8 +268,8 @@ func (x *explainer) addNotStored() {
 	var keys int64
 	workers := 0
 	for _, engine := range x.engines {
-		keys = keys + engine.Keys
-		workers = workers + len(engine.Workers)
+		keys += engine.Keys
+		workers += len(engine.Workers)
 	}
 	causes := "it was never stored"
 	if x.mayBeInOtherScope() {

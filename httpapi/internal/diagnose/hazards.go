@@ -83,11 +83,9 @@ func filledCache(reg *registry.Registry, w registry.WorkerInfo) problem.Finding 
 	if 2*lost <= size || isTooFewToJudge {
 		return problem.Finding{}
 	}
-	kind := problem.FilledByMoves
-	cause := "moves"
+	kind, cause := problem.FilledByMoves, "moves"
 	if pinned > moved {
-		kind = problem.FilledByPins
-		cause = "pins"
+		kind, cause = problem.FilledByPins, "pins"
 	}
 	if moved > 0 && pinned > 0 {
 		cause = "moves and pins"

@@ -95,8 +95,7 @@ func (r *Recorder) add(now time.Time, c Counters) {
 		p.L2Unlimited = float64(s.Unlimited)
 		p.L2Fullest = orNaN(s.Fullest)
 		if s.Limit > 0 {
-			p.L2Used = float64(s.Used)
-			p.L2Limit = float64(s.Limit)
+			p.L2Used, p.L2Limit = float64(s.Used), float64(s.Limit)
 		}
 	}
 	if elapsed := now.Sub(r.previousAt); elapsed > 0 && elapsed < 3*SampleInterval {

@@ -56,11 +56,9 @@ func limitFiles(cgroups string) (files []string) {
 		var mount, name string
 		switch controller {
 		case "": // cgroup v2
-			mount = "sys/fs/cgroup"
-			name = "memory.max"
+			mount, name = "sys/fs/cgroup", "memory.max"
 		case "memory":
-			mount = "sys/fs/cgroup/memory"
-			name = "memory.limit_in_bytes"
+			mount, name = "sys/fs/cgroup/memory", "memory.limit_in_bytes"
 		default:
 			continue
 		}

@@ -25,8 +25,7 @@ func Pair(a, b int64) (string, string) {
 }
 
 func format(n int64, extraDecimals int) string {
-	size := float64(n)
-	unit := 0
+	size, unit := float64(n), 0
 	for ; size >= 999.5; size /= 1024 {
 		unit++
 	}

@@ -141,8 +141,7 @@ const (
 // Of returns the finding with a subject. The status lists subjects of one kind together if they have the same code,
 // severity and advice.
 func (f Finding) Of(kind, name string) Finding {
-	f.Kind = kind
-	f.Name = name
+	f.Kind, f.Name = kind, name
 	return f
 }
 

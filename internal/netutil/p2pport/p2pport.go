@@ -101,8 +101,7 @@ func Address(url string) (string, error) {
 	if i < 0 {
 		return "", fmt.Errorf("peer_init_url %q has no port", url)
 	}
-	host := strings.Trim(text[:i], "[]")
-	port := text[i+1:]
+	host, port := strings.Trim(text[:i], "[]"), text[i+1:]
 	if host == "" { // package net would use this machine
 		return "", errors.New("peer_init_url has no host")
 	}

@@ -88,8 +88,7 @@ func (b *eventBuilder) addStores(item *tree.Item, index, blockSize int) {
 	stored := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: item.Salt,
 		Tokens: slices.Clip(b.tokens[firstToken:]), Hashes: slices.Clip(b.hashes[firstHash:])}
 	if item.Parent != "" {
-		stored.Parent = b.previousBlock
-		stored.HasParent = true
+		stored.Parent, stored.HasParent = b.previousBlock, true
 		if b.previous != (routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Parent}) {
 			stored.Parent = parentBlockHash(item)
 		}

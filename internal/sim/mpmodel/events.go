@@ -226,10 +226,8 @@ type KeyEncoder struct {
 // Append appends the JSON form of an object's key.
 func (e *KeyEncoder) Append(b []byte, o Object) []byte {
 	if e.quotedModel == nil || o.Model != e.model || o.Salt != e.salt {
-		e.model = o.Model
-		e.salt = o.Salt
-		e.quotedModel = quote(o.Model)
-		e.quotedSalt = quote(o.Salt)
+		e.model, e.salt = o.Model, o.Salt
+		e.quotedModel, e.quotedSalt = quote(o.Model), quote(o.Salt)
 	}
 	b = hex.AppendEncode(append(b, `{"chunk_hash_hex":"`...), []byte(o.Hash))
 	b = append(append(b, `","model_name":`...), e.quotedModel...)

@@ -242,8 +242,7 @@ func (c *caches) unlink(id int32) {
 func (c *caches) linkAsNewest(id int32) {
 	e := &c.entries[id]
 	head := &c.entries[e.server]
-	e.older = head.older
-	e.newer = e.server
+	e.older, e.newer = head.older, e.server
 	c.entries[head.older].newer = id
 	head.older = id
 }

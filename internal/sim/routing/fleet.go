@@ -63,7 +63,7 @@ func (f *fleet) serve(server int, request *trace.Request, path []trace.Segment) 
 			store = 0
 		}
 		if stored := f.l2.serve(store, request.Model, path, false); stored > hit {
-			transfer = transfer + timeFor(stored-hit, s.L2Speed)
+			transfer += timeFor(stored-hit, s.L2Speed)
 			hit = stored
 		}
 	}

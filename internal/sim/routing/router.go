@@ -170,8 +170,7 @@ func (r *Router) hash(session int32, servers []int) (best int) {
 	for _, server := range servers {
 		hash.Seed(uint64(session), r.addresses[server])
 		if score := hash.Uint64(); score >= highest {
-			best = server
-			highest = score
+			best, highest = server, score
 		}
 	}
 	return best
@@ -199,8 +198,7 @@ func (r *Router) restartIfDue(now time.Duration) {
 func (r *Router) cheapest(request *trace.Request, servers []int, cached []int32) int {
 	now := request.Arrival.Seconds()
 	speed := r.scenario.PrefillSpeed
-	best := servers[0]
-	bestCost := math.Inf(1)
+	best, bestCost := servers[0], math.Inf(1)
 	for _, server := range servers {
 		load := &r.load[server]
 		cost := workWeight*float64(load.computedTokens) - float64(cached[server])
@@ -208,8 +206,7 @@ func (r *Router) cheapest(request *trace.Request, servers []int, cached []int32)
 			cost += (load.idleAt - now) * speed
 		}
 		if cost < bestCost && (r.Unavailable == nil || !r.Unavailable(server)) {
-			best = server
-			bestCost = cost
+			best, bestCost = server, cost
 		}
 	}
 	load := &r.load[best]

@@ -108,7 +108,7 @@ func (k *vllmRouter) started(r openRequest) {
 		at--
 	}
 	b.prefilling = slices.Insert(b.prefilling, at, r)
-	b.tokens = b.tokens + int64(r.tokens)
+	b.tokens += int64(r.tokens)
 }
 
 func (b *backlog) requests() int { return len(b.prefilling) + len(b.decoding) }

@@ -151,8 +151,7 @@ func (f *Fleet) startWorker(ctx context.Context, i int) error {
 	}
 	o.Rank = int64(i % f.o.Ranks)
 	e := f.endpoints[i%len(f.endpoints)]
-	o.Pull = e.Pull
-	o.Reply = e.Reply
+	o.Pull, o.Reply = e.Pull, e.Reply
 	if f.o.Failover { // A replica advertises its own heartbeat port, but also accepts heartbeats on its reply port.
 		o.heartbeatAddr = e.Reply
 	}

@@ -61,8 +61,7 @@ func bestLocation(ranks []*Worker, keys []registry.Key) (best string) {
 		prefix := commonPrefix(ranks, keys, s.location)
 		inMemory := s.location == registry.CPULocation && prefix > 0
 		if score := []int{prefix, btoi(!lossy), btoi(inMemory)}; slices.Compare(score, bestScore) > 0 {
-			best = s.location
-			bestScore = score
+			best, bestScore = s.location, score
 		}
 	}
 	return best

@@ -42,8 +42,7 @@ func (a *loraAdapter) Set(text string) error {
 	if name == "" || path == "" {
 		return errors.New("want name=path, as in vLLM's --lora-modules; vLLM's /v1/models shows the path as root")
 	}
-	a.name = name
-	a.path = path
+	a.name, a.path = name, path
 	return nil
 }
 

@@ -36,8 +36,7 @@ func (c *replicaConfig) prepare() error {
 	c.TLSServerCA = c.JoinCA
 	c.ReplicaClient = c.replicaHTTPClient
 	build := currentBuild()
-	c.Version = build.version
-	c.Commit = build.commit
+	c.Version, c.Commit = build.version, build.commit
 	_, err := c.client()
 	return err
 }

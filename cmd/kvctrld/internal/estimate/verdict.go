@@ -95,8 +95,7 @@ func (s *sentences) addf(format string, args ...any) { *s = append(*s, fmt.Sprin
 
 func (r *Report) judge() Verdict {
 	v := Verdict{Baseline: r.baseline()}
-	ours := r.of(routing.KVCtrl)
-	theirs := r.of(v.Baseline)
+	ours, theirs := r.of(routing.KVCtrl), r.of(v.Baseline)
 	if !ours.beats(theirs) && r.improvesVLLMRouter() {
 		v.Baseline = routing.CacheAware
 		ours = r.of(routing.KVAware)
@@ -185,8 +184,7 @@ func (r *Report) describeOtherRouters(text *sentences, baseline routing.Policy) 
 		text.addf("Such a router needs no kvctrl, and would improve on your current routing, which has %s.", observed)
 	}
 	for _, other := range r.Variations {
-		ours := other.of(routing.KVCtrl)
-		theirs := other.of(baseline)
+		ours, theirs := other.of(routing.KVCtrl), other.of(baseline)
 		if !ours.beats(theirs) {
 			continue
 		}
@@ -204,8 +202,7 @@ func (r *Report) describeOtherRouters(text *sentences, baseline routing.Policy) 
 
 // describeOtherRemedies names the changes to the servers that would help at least as much as kvctrl.
 func (r *Report) describeOtherRemedies(text *sentences, baseline routing.Policy) {
-	ours := r.of(routing.KVCtrl)
-	today := r.of(baseline)
+	ours, today := r.of(routing.KVCtrl), r.of(baseline)
 	helps := func(o outcome) bool { return o.saving(today) >= minSaving && o.beats(today) && !ours.beats(o) }
 	if withP2P := r.Variations[len(r.Variations)-1].of(baseline); !r.P2P && helps(withP2P) {
 		text.addf("P2P between the MP servers would reach %s without kvctrl.", withP2P)

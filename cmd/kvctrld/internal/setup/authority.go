@@ -227,11 +227,9 @@ func sign(template *x509.Certificate, issuer *tls.Certificate) (keyPair, error) 
 	if err != nil {
 		return keyPair{}, err
 	}
-	parent := template
-	signer := crypto.PrivateKey(key)
+	parent, signer := template, crypto.PrivateKey(key)
 	if issuer != nil {
-		parent = issuer.Leaf
-		signer = issuer.PrivateKey
+		parent, signer = issuer.Leaf, issuer.PrivateKey
 	}
 	cert, err := x509.CreateCertificate(rand.Reader, template, parent, key.Public(), signer)
 	if err != nil {

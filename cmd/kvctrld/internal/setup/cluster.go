@@ -89,8 +89,7 @@ func assign(to *map[string]string, flag, want string, pairs []string) error {
 	given := map[string]string{}
 	for _, pair := range pairs {
 		key, value, found := strings.Cut(pair, "=")
-		key = strings.TrimSpace(key)
-		value = strings.TrimSpace(value)
+		key, value = strings.TrimSpace(key), strings.TrimSpace(value)
 		if !found || key == "" {
 			return fmt.Errorf("%s is %q, want %s", flag, pair, want)
 		}

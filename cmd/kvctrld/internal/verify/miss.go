@@ -96,7 +96,7 @@ func explainByWorkers(e *engine, workers httpapi.Workers) *finding {
 	for _, w := range workers.Workers {
 		if w.Instance == e.ownID {
 			isKnown = true
-			keys = keys + w.Keys
+			keys += w.Keys
 		}
 	}
 	switch {

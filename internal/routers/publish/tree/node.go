@@ -222,7 +222,7 @@ func (t *Tree) extra(id nodeID) nodeExtra {
 // editExtra returns the optional fields of a node for modification, and allocates them on first use.
 func (t *Tree) editExtra(id nodeID) *nodeExtra {
 	if n := t.at(id); !n.has(inExtras) {
-		n.flags = n.flags | inExtras
+		n.flags |= inExtras
 		t.extras[id] = &nodeExtra{}
 	}
 	return t.extras[id]
