@@ -29,7 +29,8 @@ async def serve_handshakes(original: Callable[..., Awaitable[None]], channel: Tr
         return _handshake.respond(channel, msgspec.msgpack.decode(request), peer)
 
     _nixl.enable_keepalive(channel.nixl_agent.get_agent_metadata())
-    sweeper = asyncio.create_task(_sweep(channel))
+    links = _links.of(channel)  # It registers memory, which NIXL refuses for good once its connection to itself has been reset.
+    sweeper = asyncio.create_task(_sweep(channel, links))
     try:
         with channel.zmq_context.socket(zmq.ROUTER) as socket:
             await _serve(socket, channel.peer_init_url, handle)
@@ -77,8 +78,8 @@ async def _answer(socket: zmq.asyncio.Socket, frames: list[zmq.Frame], handle: H
         await socket.send_multipart([*route, response])  # A ROUTER socket never blocks. It drops what a peer does not take.
 
 
-async def _sweep(channel: TransferChannel) -> None:
+async def _sweep(channel: TransferChannel, links: _links.Links) -> None:
     while True:
         await asyncio.sleep(_links.SWEEP_SECONDS)
         if channel.running:
-            _links.of(channel).sweep()
+            links.sweep()
