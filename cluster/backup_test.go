@@ -50,7 +50,7 @@ func startWithBackup(t *testing.T) (*simCluster, []byte) {
 		noSnapshots(o)
 		fewIdleMessages(o)
 	}})
-	c.waitFormatLevel(registry.Level2)
+	c.waitFormatLevel(registry.BaseLevel)
 	follower := c.followers()[0]
 	for i := range 4 {
 		mustSubmit(t, follower, storeBatch("old", uint64(i+1), i*backupKeys/4, backupKeys/4))

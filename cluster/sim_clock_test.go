@@ -143,7 +143,7 @@ func TestSim_SoleVoterSleeps(t *testing.T) {
 		t.Run(fmt.Sprint(sleep), func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
 				c := startSim(t, simOptions{seed: 1, replicas: 1, fleet: newMPFleet(1)})
-				c.waitFormatLevel(registry.Level3) // needed for leases
+				c.waitFormatLevel(registry.BaseLevel)
 				only := c.replicas()[0]
 				for cycle := range uint64(2) {
 					only.skew.Add(int64(sleep))

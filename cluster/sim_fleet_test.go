@@ -44,7 +44,7 @@ func testFleet(t *testing.T, seed uint64) {
 	c := startSim(t, simOptions{seed: seed, latency: time.Millisecond, wal: seed%2 == 0, fleet: f})
 	f.c = c
 	c.load.slowdown = 8
-	c.waitFormatLevel(registry.Level3) // needed for leases
+	c.waitFormatLevel(registry.BaseLevel)
 	for _, s := range f.servers {
 		s.startProcess()
 	}

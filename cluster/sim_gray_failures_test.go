@@ -23,7 +23,7 @@ func testGrayFailures(t *testing.T, seed uint64) {
 	cycles := quickOrLong(6, 9)
 	c := startSim(t, simOptions{seed: seed, latency: time.Millisecond, wal: seed%2 == 0, fleet: newMPFleet(seed)})
 	c.load.slowdown = 30
-	c.waitFormatLevel(registry.Level3) // needed for leases
+	c.waitFormatLevel(registry.BaseLevel)
 	wrongClock := c.leaderOrRandom()
 	leases := &simLeases{c: c, rand: rand.New(rand.NewPCG(seed, 2)), ends: map[int]time.Time{}}
 	stopLeasing := leases.start()

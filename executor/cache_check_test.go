@@ -80,7 +80,6 @@ func TestCheckCaches_KeepsTheReasonUntilTheCacheResumes(t *testing.T) {
 
 // startCachingEngine starts an engine that has stored chunks, and whose plugin reports a pause.
 func (f *fixture) startCachingEngine(instance string, reply replyFunc) *worker {
-	f.log.Commit(f.t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 	w := f.startEngine(instance, reply)[0]
 	f.commitBatch(2, func(b *fsm.Batch) {
 		b.Register(registry.Registration{WorkerRef: workerRef(instance, 0), IP: "127.0.0.1", Port: w.port, At: 2,

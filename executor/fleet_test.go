@@ -186,7 +186,6 @@ type request struct {
 }
 
 func newFleet(base *fixture, chunkSize int, timing timing) *fleet {
-	base.log.Commit(base.t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 	return &fleet{fixture: base, chunkSize: chunkSize, timing: timing,
 		engines: map[string]*engine{}, ranks: map[string]*rank{}}
 }

@@ -9,7 +9,6 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -47,6 +46,15 @@ func TestDo_EveryRankGetsItsMessage(t *testing.T) {
 			},
 		},
 		{
+			command: Command{Kind: registry.CommandMove, Source: source, Dest: dest, Tokens: tokens, Copy: &yes},
+			prefix:  "Move",
+			idForm:  "MoveWorker%d",
+			want: func(id string, rank int) lmcache.Message {
+				return &lmcache.MoveWorkerMsg{WorkerEventID: id, OldPosition: cpu,
+					NewPosition: [2]string{partners[rank].peerURL(), "L2"}, Tokens: tokens, Copy: &yes}
+			},
+		},
+		{
 			command: Command{Kind: registry.CommandCompress, Source: source, Method: "cachegen", Tokens: tokens},
 			prefix:  "Compress",
 			idForm:  "CompressWorker%d",
@@ -60,15 +68,6 @@ func TestDo_EveryRankGetsItsMessage(t *testing.T) {
 			idForm:  "DecompressWorker%d",
 			want: func(id string, _ int) lmcache.Message {
 				return &lmcache.DecompressWorkerMsg{WorkerEventID: id, Method: "m", Location: cpu}
-			},
-		},
-		{
-			command: Command{Kind: registry.CommandMove, Source: source, Dest: dest, Tokens: tokens, Copy: &yes},
-			prefix:  "Move",
-			idForm:  "MoveWorker%d",
-			want: func(id string, rank int) lmcache.Message {
-				return &lmcache.MoveWorkerMsg{WorkerEventID: id, OldPosition: cpu,
-					NewPosition: [2]string{partners[rank].peerURL(), "L2"}, Tokens: tokens, Copy: &yes}
 			},
 		},
 	} {
@@ -153,7 +152,6 @@ func TestDo_InvalidCommand(t *testing.T) {
 func TestDo_UnregisteredWorker(t *testing.T) {
 	f := newFixture(t, Options{})
 	w := f.startEngine("known", replyTokens(1))[0]
-	f.log.Commit(t, fsm.EncodeRaiseLevel(registry.Level2))
 	f.report("i", 0, cpu, registry.Ops{Keys: []registry.Key{1}, At: registry.Micros(time.Now().UnixMicro())})
 	for _, c := range []Command{clearOf("i"), moveOf("i", "known", 1), moveOf("known", "i", 1)} {
 		_, err := f.do(c)

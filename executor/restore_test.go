@@ -24,7 +24,6 @@ func TestRestore_WorkerGetsNothingUntilItContactsTheCluster(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
-				f.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 				worker := f.startEngine("i", replyTokens(7))[0]
 				f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: tt.before}))
 				f.log.Commit(t, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: 5}))

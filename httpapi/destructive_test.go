@@ -18,7 +18,6 @@ func TestDestructiveRoutes_RejectInputThatTheyWouldIgnore(t *testing.T) {
 	r := newRig(t, func(o *Options) {
 		o.Forget = func(context.Context, string, *int64) ([]int64, error) { return nil, nil }
 	})
-	r.state.Registry().RaiseLevel(registry.NewestLevel)
 	r.register("a", 0)
 	executed := 0
 	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
@@ -90,7 +89,6 @@ func TestWrites_RejectDryRunsAndTTLs(t *testing.T) {
 	r := newRig(t, func(o *Options) {
 		o.Forget = func(context.Context, string, *int64) ([]int64, error) { return nil, nil }
 	})
-	r.state.Registry().RaiseLevel(registry.NewestLevel)
 	for _, rt := range r.s.Routes {
 		if rt.Method == "GET" || rt.Role == access.Read {
 			continue

@@ -534,7 +534,6 @@ func unreliableIndexCases() []diagnosisCase {
 		{
 			name: "worker_unregistered",
 			setUp: func(r *rig, keys []lmcache.Key) {
-				r.state.Registry().RaiseLevel(registry.Level2)
 				r.admitNumbered(numberedEvents{instance: "a", firstSeq: 41}, unrelatedKey)
 			},
 			wantReasons: []string{"worker_unregistered", "unknown_profile", "not_stored"},

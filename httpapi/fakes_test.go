@@ -123,6 +123,7 @@ type fakeState struct {
 func newState() *fakeState {
 	s := &fakeState{applied: func() uint64 { return 7 }, digested: 8}
 	s.reg.Store(registry.New(registry.Options{Shards: 4}))
+	s.Registry().RaiseLevel(registry.NewestLevel)
 	return s
 }
 

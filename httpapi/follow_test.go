@@ -68,7 +68,6 @@ func newCommandFleet(t *testing.T) *commandFleet {
 	exec, err := executor.New(executor.Options{Log: f.log, Registry: f.log.Registry, Dialer: f})
 	testutil.Must(t, err)
 	f.fakeCluster = newFakeCluster(t, 2, func(o *Options) { o.State, o.Executor = f.log, exec })
-	f.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 	f.log.Commit(t, fsm.EncodeTermBegin(registry.TermBegin{Term: 1, Node: "n0", At: 1}))
 	ctx, stepDown := context.WithCancel(t.Context())
 	f.stepDown = stepDown

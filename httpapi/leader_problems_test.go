@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -44,7 +45,7 @@ func TestProblems_OfTheLeaderReachFollowers(t *testing.T) {
 		for _, r := range []*rig{leader, follower} {
 			for i, w := range []registry.WorkerRef{a, b} { // b has copied the P2P address of a.
 				r.state.Registry().Register(registry.Registration{WorkerRef: w, IP: fmt.Sprint("10.0.0.", i+1), Port: 1,
-					PeerInitURL: new("10.0.0.1:2")})
+					PeerInitURL: new("10.0.0.1:2"), Plugin: true, PluginProtocol: pluginwire.Current})
 			}
 		}
 		watch := follower.s.WatchProblems()

@@ -29,7 +29,6 @@ func (r *rig) markPrompt(instance string, kind registry.MarkKind, tokens []int64
 		change.Keys = []registry.Key{1}
 	}
 	reg, id := r.state.Registry(), fmt.Sprint(instance, evictions)
-	reg.RaiseLevel(registry.Level8)
 	reg.CreateEvent(registry.EventCreate{ID: id})
 	if err := reg.RecordEffects(registry.EventEffects{ID: id, Marks: []registry.MarkChange{change}}); err != nil {
 		r.t.Fatal(err)
@@ -89,7 +88,6 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			if tt.onDisk {
 				location = diskLocation
 			}
-			r.state.Registry().RaiseLevel(registry.Level9)
 			for rank := range int64(2) {
 				r.state.Registry().Register(registry.Registration{
 					WorkerRef: registry.WorkerRef{Instance: "a", Worker: rank}, Plugin: tt.plugin,

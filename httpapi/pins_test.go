@@ -55,9 +55,6 @@ func TestUnpin_SelectsAPromptOrAllPins(t *testing.T) {
 		t.Helper()
 		wantResponse(t, r.post("/unpin", `{"instance_id":"a",`+fields+`}`), status, want)
 	}
-	r.state.Registry().RaiseLevel(registry.Level10)
-	unpin(`"all":true`, 409, "format level 11")
-	r.state.Registry().RaiseLevel(registry.NewestLevel)
 	unpin(`"location":"local_cpu"`, 422, `["body","tokens"]`)
 	unpin(`"location":"local_cpu","all":false`, 422, `["body","tokens"]`)
 	unpin(`"tokens":[1]`, 422, `["body","location"]`)

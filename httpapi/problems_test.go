@@ -110,7 +110,6 @@ func TestProblems_OfTheCluster(t *testing.T) {
 			},
 			want: []string{
 				"urgent=false --format-level on n2 holds the format level at 5",
-				"reports of crashed MP servers",
 			},
 		},
 		"a format level that was held too late": {

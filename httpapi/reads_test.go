@@ -368,7 +368,9 @@ func TestAdmin_Status(t *testing.T) {
 		`"last_hit_us":0,"instances":[],"instance_count":0}]},"problems":[{"code":"few_replicas","detail":`+
 		`"no fault tolerance: every write needs 1 of 1 replicas",`+
 		`"advice":"run three replicas to tolerate the loss of one: docs/operating.md",`+
-		`"urgent":false}]}`)
+		`"urgent":false},{"code":"plugin_missing","detail":"engine a: the engine plugin is not active, so vLLM can `+
+		`give wrong answers","advice":"install kvctrl-lmcache in vLLM's environment on every node of the engine, and `+
+		`restart it. If VLLM_PLUGINS is set, it must include kvctrl_lmcache","urgent":false}]}`)
 }
 
 func TestAdmin_Snapshot(t *testing.T) {

@@ -4,14 +4,12 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // In a rollout, an engine's successor can register under the same name before the engine stops. Without the plugin, the
 // address in a deregistration is ignored, as in LMCache.
 func TestDeregister_LeavesSuccessorRegistered(t *testing.T) {
 	ts := startServer(t, nil)
-	ts.log.Registry().RaiseLevel(registry.NewestLevel)
 	for _, m := range []*lmcache.RegisterMsg{
 		{InstanceID: "replaced", IP: "127.0.0.1", Port: 1, Plugin: 1},
 		{InstanceID: "replaced", IP: "127.0.0.2", Port: 1, Plugin: 1},

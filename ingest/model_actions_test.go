@@ -68,7 +68,6 @@ func (sim *simulation) actions() (all []func()) {
 		{1, sim.onEngine(sim.removeByMistake)},
 		{1, sim.idleUntilWorkersExpire},
 		{1, func() { sim.pickReplica().server.sendContacts(context.Background()) }},
-		{1, sim.raiseLevel},
 		{1, sim.commitCommand},
 		{4, sim.check},
 
@@ -144,12 +143,6 @@ func (sim *simulation) idleUntilWorkersExpire() {
 			sim.advance(livenessInterval)
 			sim.leader.reportLiveness()
 		}
-	}
-}
-
-func (sim *simulation) raiseLevel() {
-	if sim.leader != nil && oneIn(sim.t, "level 2", 10) {
-		sim.commit(fsm.EncodeRaiseLevel(registry.Level2))
 	}
 }
 

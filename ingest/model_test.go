@@ -125,9 +125,7 @@ func newSimulation(t *rapid.T) *simulation {
 	}
 	sim.upToDate = sim.replicas[0]
 	sim.elect(sim.upToDate)
-	if oneIn(t, "newest level", 2) {
-		sim.commit(fsm.EncodeRaiseLevel(registry.NewestLevel))
-	}
+	sim.commit(fsm.EncodeRaiseLevel(registry.NewestLevel))
 	peer := "10.0.0.1:9001"
 	workers := []registry.WorkerRef{{Instance: "a"}, {Instance: "a", Worker: 1}, {Instance: "b"}}
 	for _, ref := range workers[:1+draw(t, "workers", 3)] {

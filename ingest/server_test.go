@@ -60,8 +60,8 @@ func TestServer_AdvertiseHost(t *testing.T) {
 	}
 }
 
-// TestServer_EventsReachTheRegistry tests that admits, evicts and deregistrations are applied, and that gaps and
-// unknown workers are counted.
+// TestServer_EventsReachTheRegistry tests that admits, evicts and deregistrations are applied, and that gaps are
+// counted. Events register an unknown worker.
 func TestServer_EventsReachTheRegistry(t *testing.T) {
 	ts := startServer(t, nil)
 	ts.register("i")
@@ -70,16 +70,16 @@ func TestServer_EventsReachTheRegistry(t *testing.T) {
 	evict := admitMsg("i", "L", 4, 2)
 	evict.Operations[0].Kind = lmcache.Evict
 	p.send(evict)
-	p.send(admitMsg("nobody", "L", 0, 1, 2),
+	p.send(admitMsg("stranger", "L", 0, 7, 8),
 		&lmcache.BatchedKVOperationMsg{InstanceID: "i", WorkerID: 1, Location: "L"})
 	eventually(t, "all messages are read", func() bool { return ts.server.Stats().Pull.Messages >= 6 })
 	ts.waitApplied()
-	if keys, unknown := ts.keyCount("i"), ts.server.Stats().UnknownOperations; keys != 4 || unknown != 2 {
-		t.Errorf("got %d keys and %d operations of unknown workers, want 4 and 2", keys, unknown)
+	if known, unknown := ts.keyCount("i"), ts.keyCount("stranger"); known != 4 || unknown != 2 {
+		t.Errorf("got %d keys, and %d of the unknown worker, want 4 and 2", known, unknown)
 	}
 	st := ts.server.Stats()
-	if st.Pull.Messages != 6 || st.Admits != 7 || st.Evicts != 1 || st.UnknownRecords != 1 || st.Gaps != 0 {
-		t.Errorf("got stats %+v, want 6 messages, 7 admits, 1 evict, 1 unknown record", st)
+	if st.Pull.Messages != 6 || st.Admits != 7 || st.Evicts != 1 || st.UnknownRecords != 0 || st.Gaps != 0 {
+		t.Errorf("got stats %+v, want 6 messages, 7 admits, 1 evict", st)
 	}
 	if h := ts.log.Registry().Holders(2); len(h) != 0 {
 		t.Errorf("holders of the evicted key = %v, want none", h)

@@ -5,12 +5,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
 func TestAccess_EveryRouteRequiresItsDocumentedRole(t *testing.T) {
-	withCluster(t, replicas{level: fsm.PlaneLevel, authFile: apidoc.AuthFile(t)}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{authFile: apidoc.AuthFile(t)}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		doc := apidoc.Read(t, r.send(t, "GET", "/openapi.json", "", "Authorization", "Bearer read").Body.Bytes())
 		doc.Access(t, func(method, path, token string) int {

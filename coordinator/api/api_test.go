@@ -18,7 +18,6 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // A registration that does not fit into a log entry is rejected with a validation error before it is proposed.
@@ -228,7 +227,7 @@ func TestChunkSize_RejectionLogNamesServer(t *testing.T) {
 
 // An MP server can change the chunk size only while no server is registered. An administrator can always change it.
 func TestChunkSize_ChangeDropsPlacementsAndPinsButKeepsQuotas(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		checkState := func(when string, size, keys int) {
 			t.Helper()
@@ -276,7 +275,7 @@ func TestChunkSize_StartingServerKeepsPinsAndChunks(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+			withCluster(t, replicas{}, 1, func(t *testing.T, c *replicas) {
 				r := c.all[0]
 				mustSend(t, r, "PUT", "/config/chunk-size", `{"chunk_size":4}`)
 				fill(t, c)

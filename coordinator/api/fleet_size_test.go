@@ -17,7 +17,6 @@ import (
 	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 	"github.com/kvctrl/kvctrl/internal/testutil"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // minCPUTime calls do several times and returns the lowest CPU time, which is stable on a busy machine.
@@ -59,7 +58,7 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 		o.Engines, o.Query = gpus, query.New([]routers.Finder{f, gpus}, func() *podmap.Map { return nil })
 	}
 	costs := map[string]time.Duration{}
-	withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r, seq := c.all[0], map[string]int64{}
 		report := func(id string, kind directory.EventType, tier chunks.Tier, hashes []byte) {
 			seq[id]++

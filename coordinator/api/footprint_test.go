@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // usedBytes is how much of a server's data was used within the window, and how much of that only it holds.
@@ -79,7 +78,7 @@ func (f footprintFleet) check(t *testing.T, when, path, response string) {
 }
 
 func TestFootprint_CountsUsedAndUniqueBytesPerTier(t *testing.T) {
-	withReplicasAt(t, 3, registry.NewestLevel, func(t *testing.T, c *replicas) {
+	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		f := footprintFleet{replicas: c, seq: map[string]int{}}
 		for i, id := range []string{"a", "b", "gone"} {
 			want(t, c.all[0].send(t, "POST", "/instances",

@@ -9,12 +9,11 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestHistory_SamplesStorageAndServerStarts(t *testing.T) {
 	eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse("--l2-limit fs=4 --l2-limit s3=10"))}
-	withCluster(t, replicas{level: registry.Level7, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		wantStorage := func(want string) {
 			t.Helper()

@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -165,7 +164,7 @@ func TestAttention_ReportsDuplicateIDWhileBothServersMayRun(t *testing.T) {
 
 func TestAttention_RestartAtNewAddressIsNoDuplicateID(t *testing.T) {
 	timing := liveness.Options{Timeout: time.Minute, CheckInterval: time.Second}
-	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{timing: timing}, 3, func(t *testing.T, c *replicas) {
 		r := c.all[1]
 		for _, id := range []string{"crashes", "lives"} {
 			want(t, r.send(t, "POST", "/instances", registration(id, id+".old", 8080)), 200, "")

@@ -7,7 +7,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestStatus_BlamesKafkaInsteadOfTheServers(t *testing.T) {
@@ -28,7 +27,7 @@ func TestStatus_BlamesKafkaInsteadOfTheServers(t *testing.T) {
 			configure := func(o *Options) {
 				o.Probe = func(string) servers.ProbeResult { return servers.ProbeResult{HasL1Keys: tc.hasChunks} }
 			}
-			withReplicasAt(t, 1, registry.NewestLevel, func(t *testing.T, c *replicas) {
+			withReplicas(t, 1, func(t *testing.T, c *replicas) {
 				r := c.all[0]
 				check := func() []replica.Finding { return r.api.kafkaProblems(tc.health) }
 				r.api.AddLeaderCheck(check)

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestLaggingReplica_EveryReadWaitsForConsistency(t *testing.T) {
@@ -19,7 +18,7 @@ func TestLaggingReplica_EveryReadWaitsForConsistency(t *testing.T) {
 		"POST /directory/blend-lookup": prompt,
 		"POST /cache/purge-preview":    `{"cache_salt":"t"}`,
 	}
-	withReplicasAt(t, 3, registry.NewestLevel, func(t *testing.T, c *replicas) {
+	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		leader, followers := c.leaderAndFollowers()
 		lagging := followers[0]
 		doc := apidoc.Read(t, lagging.send(t, "GET", "/openapi.json", "").Body.Bytes())
@@ -51,7 +50,7 @@ func TestLaggingReplica_CatchesUpBeforeItRefuses(t *testing.T) {
 			`{"instance_id":"new","ip":"127.0.0.1","http_port":8080,"chunk_size":8}`}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withReplicasAt(t, 3, registry.NewestLevel, func(t *testing.T, c *replicas) {
+			withReplicas(t, 3, func(t *testing.T, c *replicas) {
 				pending := []*mpRule{{"GET", regexp.MustCompile("^/cache/prefetches/r1$"),
 					[]mpReply{{Status: 200, Text: `{"status":"pending"}`}}}}
 				m := startServers(t, c.net, map[string]mpNode{"new": {Port: 8080, Rules: pending}})

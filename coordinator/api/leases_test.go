@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // leaseRequest returns the body of a request to /cache/pins. fields has further JSON fields, or is empty.
@@ -35,7 +34,7 @@ func leaseExpiry(t *testing.T, w *httptest.ResponseRecorder) float64 {
 }
 
 func TestPins_LeasesReportExpiryAndAreLimitedToShareOfQuota(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
 		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
@@ -112,7 +111,7 @@ func TestPins_LeasesReportExpiryAndAreLimitedToShareOfQuota(t *testing.T) {
 
 // By default, as in LMCache, unpinning a prompt that was never pinned succeeds.
 func TestPins_MustBePinnedReturns404WithoutPin(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
 		const prompt, strict = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]`, "?must_be_pinned=true"
@@ -138,7 +137,7 @@ func TestPins_MustBePinnedReturns404WithoutPin(t *testing.T) {
 }
 
 func TestPins_LeaseOnHugeChunksSurvivesSnapshot(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
 		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
@@ -163,7 +162,7 @@ func TestPins_LeaseOnHugeChunksSurvivesSnapshot(t *testing.T) {
 // Any replica forwards the prefetch to the leader. If the prefetch fails, the response states that the prompt is pinned
 // but not loaded.
 func TestPins_PrefetchToLoadsPromptOrReportsPartialFailure(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
 		broken := []*mpRule{{"POST", regexp.MustCompile("^/cache/prefetches$"),
 			[]mpReply{{Status: 500, Text: "no L2"}}}}
 		m := startServers(t, c.net, map[string]mpNode{"works": {Port: 8080}, "broken": {Port: 8081, Rules: broken}})
@@ -193,7 +192,7 @@ func TestPins_PrefetchToLoadsPromptOrReportsPartialFailure(t *testing.T) {
 
 // The client of a pin cannot poll its prefetch, whose record would otherwise stay in the server's memory.
 func TestPins_PrefetchToIsPolledOnce(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
 		const poll = "/cache/prefetches/r1"
 		rules := []*mpRule{
 			{"POST", regexp.MustCompile("^/cache/prefetches$"),
@@ -228,7 +227,7 @@ func TestPins_PrefetchToIsPolledOnce(t *testing.T) {
 
 // On every replica that has a leader, no lease expires early or more than a second late.
 func TestPins_LeasesExpireOnTimeDespiteLeaderLoss(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`),
 			200, "")
 		run := &leaseRun{t: t, c: c, expiry: map[string]time.Time{}, seen: map[replicaLease]bool{},

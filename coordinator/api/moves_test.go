@@ -7,8 +7,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // moveFixture is a three-node cluster with the mock MP servers a, b and full. Server a has a prompt of two chunks in
@@ -31,7 +29,7 @@ func idleServerRules() []*mpRule {
 }
 
 func withMoveFixture(t *testing.T, f func(m *moveFixture)) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
 		full := append(idleServerRules(),
 			&mpRule{"POST", regexp.MustCompile("^/cache/prefetches$"),
 				[]mpReply{{Status: 503, JSON: map[string]any{"detail": "no room"}}}})

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestOverload_FollowerRefusesForHungServerWithoutDecoding(t *testing.T) {
@@ -24,7 +23,7 @@ func TestOverload_FollowerRefusesForHungServerWithoutDecoding(t *testing.T) {
 	} {
 		t.Run(tt.path, func(t *testing.T) {
 			var flood sync.WaitGroup
-			withCluster(t, replicas{level: registry.NewestLevel}, 2, func(t *testing.T, c *replicas) {
+			withCluster(t, replicas{}, 2, func(t *testing.T, c *replicas) {
 				leader, followers := c.leaderAndFollowers()
 				for i, id := range []string{"hung", "other"} {
 					listener, err := c.net.Host("127.0.0.1").Listen(t.Context(), fmt.Sprint("127.0.0.1:", 8080+i))
@@ -60,7 +59,7 @@ func TestOverload_FollowerRefusesForHungServerWithoutDecoding(t *testing.T) {
 
 // Only some pins are committed at a time. The others must neither be refused, nor wait for a leader one after another.
 func TestOverload_BurstOfPins(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
 		_, followers := c.leaderAndFollowers()
 		burst := func(wantStatus int) {
 			var requests sync.WaitGroup

@@ -9,13 +9,12 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // withP2PFixture runs a test with the P2P servers a, b and c, whose P2P ports are 7000, 7001 and 7002. Server a holds
 // a prompt. setPeersOfB changes the status of b; c has no status. Only a fails health probes.
 func withP2PFixture(t *testing.T, f func(m *moveFixture, setPeersOfB func(...string))) {
-	config := replicas{level: registry.NewestLevel}
+	config := replicas{}
 	config.probe = func(_ context.Context, s directory.Server) bool { return s.ID != "a" }
 	withCluster(t, config, 3, func(t *testing.T, c *replicas) {
 		status := &mpRule{"GET", regexp.MustCompile("^/status$"), nil}

@@ -9,12 +9,11 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Only the leader counts the outcomes of commands, but every replica reports what it finds.
 func TestStatus_EveryReplicaNamesServerWhoseCommandsFail(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel, watchProblems: true}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{watchProblems: true}, 3, func(t *testing.T, c *replicas) {
 		fails := &mpRule{"POST", regexp.MustCompile("^/cache/prefetches$"), []mpReply{{Status: 500, Text: "no L2"}}}
 		mocks := startServers(t, c.net, map[string]mpNode{"a": {Port: 8080, Rules: []*mpRule{fails}}})
 		defer mocks.close()

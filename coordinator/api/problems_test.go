@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // A problem that many servers share is reported once, with their count. A tenant far above its quota is reported with
@@ -90,7 +89,7 @@ func TestProblems_AdvisesForgettingStorageOfDeregisteredServer(t *testing.T) {
 }
 
 func TestProblems_RestartsAreSilentAndACrashIsNot(t *testing.T) {
-	withCluster(t, replicas{level: registry.NewestLevel, watchProblems: true}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{watchProblems: true}, 3, func(t *testing.T, c *replicas) {
 		// reported returns the codes that the running replicas report.
 		reported := func() (codes []string) {
 			for _, r := range c.all {

@@ -11,7 +11,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/routers/podmap"
@@ -27,7 +26,7 @@ func TestQuery_RanksSuspectServersAfterLiveOnes(t *testing.T) {
 		o.Query = query.New([]routers.Finder{f}, func() *podmap.Map { return nil })
 	}
 	timing := liveness.Options{Timeout: time.Minute, CheckInterval: time.Second}
-	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing, change: []func(*Options){withQuery}}, 3,
+	withCluster(t, replicas{timing: timing, change: []func(*Options){withQuery}}, 3,
 		func(t *testing.T, c *replicas) {
 			prompt := sequence(8)
 			cachedTokens := map[string]int{"a-dead": 4, "b": 4, "c-better-but-dead": 8, "d": 4}

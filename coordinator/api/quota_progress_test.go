@@ -6,12 +6,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestStatus_ClaimsEvictionOnlyWhileItMakesProgress(t *testing.T) {
 	config := replicas{
-		level:    registry.NewestLevel,
 		eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 	}
 	withCluster(t, config, 3, func(t *testing.T, c *replicas) {

@@ -15,7 +15,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // row is one step of a scenario in http.jsonl (testdata/mp and testdata/mp-0.5.8). A step is either a request to
@@ -121,7 +120,6 @@ func (s scenario) replicas(t testing.TB) replicas {
 		t.Fatal(err)
 	}
 	return replicas{
-		level: registry.NewestLevel,
 		timing: liveness.Options{Timeout: seconds("--instance-timeout", 30),
 			CheckInterval: seconds("--health-check-interval", 10)},
 		eviction: servers.Eviction{
@@ -248,7 +246,7 @@ func TestClients_RecordedRequestsGetRecordedStatus(t *testing.T) {
 		{keys: nil, wantRequests: 13},
 		{keys: []string{"second", "first"}, wantRequests: 6},
 	} {
-		withCluster(t, replicas{level: registry.NewestLevel, keys: tt.keys}, 1, func(t *testing.T, c *replicas) {
+		withCluster(t, replicas{keys: tt.keys}, 1, func(t *testing.T, c *replicas) {
 			numRequests := 0
 			for _, q := range readLines[request](t, "mp/clients.jsonl") {
 				lacksKey := tt.keys != nil && q.Headers["authorization"] == ""

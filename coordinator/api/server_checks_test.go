@@ -222,7 +222,7 @@ func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 			if err := json.Unmarshal(r.send(t, "GET", path, "").Body.Bytes(), &status); err != nil {
 				t.Fatal(err)
 			}
-			const want = "http_port_unreachable! no_token_ids! few_replicas format_level_held no_router"
+			const want = "http_port_unreachable! no_token_ids! few_replicas no_router"
 			if got := findingCodes(status.Problems); got != want || status.Routing.KVEvents == nil {
 				t.Errorf("%s: got %q and %+v, want %q and a summary of the KV events", path, got, status.Routing, want)
 			}

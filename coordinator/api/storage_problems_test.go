@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
@@ -44,7 +43,7 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 		},
 	} {
 		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse(tt.limits))}
-		withCluster(t, replicas{level: registry.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+		withCluster(t, replicas{eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 			want(t, r.send(t, "POST", "/instances", registration("mp-2", "10.0.1.2", 8080)), 200, "")
@@ -96,7 +95,7 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 		"far below the limit": {limit: "1GiB"},
 	} {
 		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse("--l2-limit " + tt.limit))}
-		withCluster(t, replicas{level: registry.Level6, eviction: eviction}, 1, func(t *testing.T, c *replicas) {
+		withCluster(t, replicas{eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			var update topology.Update
 			for i, id := range []string{"mp-1", "mp-2"} {

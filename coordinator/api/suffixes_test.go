@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 const weightUpdates = 100
@@ -28,7 +27,7 @@ type updatedFleet struct {
 }
 
 func withUpdatedFleet(t *testing.T, rules []*mpRule, test func(t *testing.T, f *updatedFleet)) {
-	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{}, 1, func(t *testing.T, c *replicas) {
 		f := &updatedFleet{testReplica: c.all[0], prompt: sequence(8)}
 		f.mocks = startServers(t, c.net, map[string]mpNode{"a": {Port: 8080, Rules: rules}})
 		defer f.mocks.close()

@@ -10,7 +10,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // storeForTenant stores chunks of a model in both tiers of a server.
@@ -74,7 +73,7 @@ func TestTenants_SmallOnesAreFoundBeyondTheFirstPage(t *testing.T) {
 }
 
 func TestLimits_AreReportedBeforeTheyAreReached(t *testing.T) {
-	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
+	withPins(t, 1, func(p pinClient, _ *replicas) {
 		wantReported := func(limit string, want bool) {
 			p.t.Helper()
 			status := p.r.send(p.t, "GET", "/admin/status", "").Body.String()
@@ -88,10 +87,6 @@ func TestLimits_AreReportedBeforeTheyAreReached(t *testing.T) {
 		wantReported("quotas", false)
 		p.r.dir.SetQuota("last", 1)
 		wantReported("quotas", true)
-
-		wantReported("pinned_keys", false)
-		p.pin(pinRequest{prompt: strings.Repeat("a", 800), ttl: 60, extra: map[string]any{"world_size": 1000}}, 200)
-		wantReported("pinned_keys", true)
 
 		metrics := p.r.send(p.t, "GET", "/metrics", "").Body.String()
 		for _, line := range []string{`kvctrl_coordinator_limit_usage{limit="quotas"} 80000`,

@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/internal/routers"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // layoutChunkSize is the number of tokens in a chunk of the prompt that storedLayouts describes.
@@ -129,7 +128,7 @@ func TestMatch_AllRouterInterfacesReportLoadablePrefix(t *testing.T) {
 		feeds = append(feeds, f)
 		o.Query = query.New([]routers.Finder{f}, nil)
 	}
-	withReplicasAt(t, 3, registry.Level3, func(t *testing.T, c *replicas) {
+	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		prompt := sequence(5*layoutChunkSize + 1)
 		hasher, err := tokens.New(tokens.Blake3, layoutChunkSize)
 		if err != nil {

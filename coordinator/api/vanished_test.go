@@ -6,13 +6,12 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // withExpiringServers runs a test with three replicas that expire servers, and with a registered server for each ID.
-func withExpiringServers(t *testing.T, level int, ids []string, f func(m *moveFixture)) {
+func withExpiringServers(t *testing.T, ids []string, f func(m *moveFixture)) {
 	timing := liveness.Options{Timeout: 10 * time.Second, CheckInterval: time.Second}
-	withCluster(t, replicas{level: level, timing: timing}, 3, func(t *testing.T, c *replicas) {
+	withCluster(t, replicas{timing: timing}, 3, func(t *testing.T, c *replicas) {
 		for _, id := range ids {
 			want(t, c.all[0].send(t, "POST", "/instances", registration(id, id+".host", 8080)), 200, "")
 		}
@@ -33,7 +32,7 @@ func (m *moveFixture) wantVanished(when string, ids ...string) {
 
 func TestVanished_IsAProblemUntilItIsResolved(t *testing.T) {
 	ids := []string{"lives", "drained", "returns", "replaced", "forgotten", "deregisters"}
-	withExpiringServers(t, registry.NewestLevel, ids, func(m *moveFixture) {
+	withExpiringServers(t, ids, func(m *moveFixture) {
 		r := m.all[0]
 		want(m.t, r.send(m.t, "POST", "/events", `{"batches":[{"instance_id":"drained","incarnation":1,"seq":1,`+
 			`"event_type":"config","tier":"l1","backend":"dram","entries":[],"capacity_revision":1}]}`), 200, "")
@@ -65,16 +64,8 @@ func TestVanished_IsAProblemUntilItIsResolved(t *testing.T) {
 	})
 }
 
-func TestVanished_IsNotRecordedDuringAnUpgrade(t *testing.T) {
-	withExpiringServers(t, registry.Level5, []string{"a"}, func(m *moveFixture) {
-		time.Sleep(20 * time.Second)
-		m.wantBodyOnAll("after the timeout", "/instances", `{"instances":[]}`)
-		m.wantVanished("after the timeout")
-	})
-}
-
 func TestVanished_IncludesServersThatDoNotReturnAfterARestore(t *testing.T) {
-	withExpiringServers(t, registry.NewestLevel, []string{"a", "b", "c"}, func(m *moveFixture) {
+	withExpiringServers(t, []string{"a", "b", "c"}, func(m *moveFixture) {
 		m.keepAlive(10, "a", "b", "c")
 		for _, r := range m.all {
 			r.dir.MarkRestored()

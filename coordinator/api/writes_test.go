@@ -18,7 +18,6 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // stallingNode holds back entries of one type, like a connection to the leader that stalls.
@@ -52,7 +51,7 @@ func TestWrite_TimedOutWriteDoesNotUndoNewerWrite(t *testing.T) {
 	}
 	removeQuota := writeRequest{"DELETE", "/quota/a", ""}
 	node := &stallingNode{}
-	withReplicasAt(t, 1, registry.Level4, func(t *testing.T, c *replicas) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		send := func(w writeRequest) int { return r.send(t, w.method, w.path, w.body).Code }
 		for _, x := range []struct{ older, newer writeRequest }{
@@ -89,7 +88,7 @@ func TestWrite_TimedOutWriteDoesNotUndoNewerWrite(t *testing.T) {
 }
 
 func TestWrite_SucceedsSequentiallyAndConcurrentlyAtAllReplicas(t *testing.T) {
-	withReplicasAt(t, 3, registry.Level4, func(t *testing.T, c *replicas) {
+	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		for i := range 9 {
 			r := c.all[i%3]
 			want(t, r.send(t, "PUT", "/quota/a", fmt.Sprintf(`{"limit_gb":%d}`, i)), 200, "")
@@ -148,7 +147,7 @@ func (n *startingNode) Read(ctx context.Context, r cluster.Read) (cluster.Freshn
 // The test walks the routing table, so it also covers routes that are added later.
 func TestWrite_Returns503UntilReplicaHasCaughtUp(t *testing.T) {
 	node := &startingNode{}
-	withReplicasAt(t, 1, registry.Level4, func(t *testing.T, c *replicas) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":4}`), 200, "")
@@ -197,7 +196,7 @@ func storeEvent(seq, sizeBytes, tokenOffset int64) string {
 }
 
 func TestChunkSize_AboveLimitIsRejected(t *testing.T) {
-	withReplicasAt(t, 1, registry.Level4, func(t *testing.T, c *replicas) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for _, size := range []int64{directory.MaxChunkSize + 1, 1 << 33, math.MaxInt64} {
 			body := fmt.Sprintf(`{"ip":"h","http_port":1,"chunk_size":%d}`, size)
@@ -211,7 +210,7 @@ func TestChunkSize_AboveLimitIsRejected(t *testing.T) {
 
 func TestChunkSize_HugeSizeFromOlderReleaseIsHarmless(t *testing.T) {
 	for _, size := range []int64{1 << 45, 1 << 62, math.MaxInt64} {
-		withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
+		withReplicas(t, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			if _, err := r.node.Submit(t.Context(), mpfsm.EncodeBindChunkSize(size)); err != nil {
 				t.Fatal(err)
@@ -233,7 +232,7 @@ func TestChunkSize_HugeSizeFromOlderReleaseIsHarmless(t *testing.T) {
 }
 
 func TestEvents_RejectedBatchNamesTheLimit(t *testing.T) {
-	withReplicasAt(t, 1, registry.Level4, func(t *testing.T, c *replicas) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		var capacities []string
 		for i := range directory.MaxCapacities + 1 {

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // inVolatileL2 moves the batch to a volatile adapter. Its name is arbitrary, because only the flag counts.
@@ -87,11 +86,6 @@ func TestVolatile_OnlyTheEntryDecides(t *testing.T) {
 
 	d.ApplyOrdered(process(2).batch(3, inVolatileL2, unflagged), timeZero)
 	expectEqual(t, "placements after the first flagged batch", placements(d), "2 l2 i1, 3 l2 i1")
-
-	d.Level = func() int { return registry.Level6 }
-	b := process(2).batch(4, inVolatileL2)
-	d.Prepare(b)
-	expectEqual(t, "flag of a batch that was prepared at level 6", b.Volatile, false)
 }
 
 func TestVolatile_RestartRepairsLostEvents(t *testing.T) {

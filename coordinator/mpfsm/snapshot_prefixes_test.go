@@ -73,8 +73,15 @@ func (p *prefixPlane) report(kind directory.EventType, contents []directory.Chun
 		b.Contents = slices.Clone(contents)
 	}
 	batches := []directory.Batch{b}
-	p.Directory.ResolveParents(batches)
-	written := EncodeReportsAt(p.Directory, time.Unix(1_760_000_000, 0), batches)
+	const at = 1_760_000_000
+	var written []byte
+	if p.level == registry.Level3 { // Its entries have no parents, and are not ordered.
+		generation, _ := p.Directory.CurrentGeneration()
+		written = encodeEvents(&events{generation: generation, batches: batches, at: at})
+	} else {
+		p.Directory.ResolveParents(batches)
+		written = EncodeReportsAt(p.Directory, time.Unix(at, 0), batches)
+	}
 	p.applyEntry(written)
 	return written
 }

@@ -374,15 +374,6 @@ func TestL1Repair_KeepsTheGapWithoutProof(t *testing.T) {
 			r.lose(func() { r.serve(5) })
 			r.serve(3 * simCapacity)
 		}},
-		"the cluster is at format level 3": {scenario: func(r *simRig) {
-			r.resign()
-			r.mu.Lock()
-			r.dir.Level = func() int { return registry.Level3 }
-			r.mu.Unlock()
-			r.elect()
-			r.lose(func() { r.serve(5) })
-			r.serve(3 * simCapacity)
-		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withSimRig(t, c.configure, func(r *simRig) {

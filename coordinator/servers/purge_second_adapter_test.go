@@ -8,15 +8,12 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/purge"
-	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // The server has a local disk and an NFS directory, and LMCache sends every delete for fs to the disk.
 func TestPurge_KeepsTheKeysOfASecondAdapter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
-		f.commit(fsm.EncodeRaiseLevel(registry.Level6))
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", "0102")
 		f.store(chunks.Holder{Instance: "a", Backend: "fs", Shared: true}, "t", "030405")
 		defer f.lead()()

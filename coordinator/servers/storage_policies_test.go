@@ -11,8 +11,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
-	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // otherReplicas is the cluster as the leader n1 sees it.
@@ -68,7 +66,6 @@ func TestPolicies_MostLenientAppliesAcrossElections(t *testing.T) {
 			eviction.Policy = new(l2policy.Parse(strict))
 			withStorageFleet(t, eviction, []string{"t"}, func(f *storageFleet) {
 				f.resign()
-				f.state.Commit(t, fsm.EncodeRaiseLevel(registry.Level6))
 				f.opts.Leader = others
 				f.elect()
 				time.Sleep(10 * time.Second)

@@ -70,7 +70,10 @@ func (c *cluster) stamp(replica int) registry.Micros {
 
 func (c *cluster) apply(entry []byte) any {
 	if err := c.state.Check(entry); err != nil {
-		c.w.violate("valid entries", "%v", err)
+		// Tests of old data fill the state below the base level, where it rejects what old releases did not write.
+		if c.state.Registry().Level() >= registry.BaseLevel {
+			c.w.violate("valid entries", "%v", err)
+		}
 		return err
 	}
 	c.index++

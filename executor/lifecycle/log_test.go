@@ -50,7 +50,6 @@ func (l roundLog) ProposeAll(ctx context.Context, entries [][]byte) (applied []c
 func withRunner(t *testing.T, test func(t *testing.T, runner *Runner, log roundLog)) {
 	synctest.Test(t, func(t *testing.T) {
 		log := roundLog{memlog.New(), make(chan string, 16)}
-		log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 		runner := New(Options{Log: log, Registry: log.Registry, Logger: hclog.NewNullLogger(), LogWait: time.Second,
 			MaxOpen: 8, MaxTokens: 8, Now: time.Now})
 		defer lead(t, log.Log, runner, 1)()

@@ -49,7 +49,6 @@ func TestDeliver_RefusalOfCompressedEventsIsNeverFinal(t *testing.T) {
 		"not UTF-8":    respondsWith(400, `{"detail":"There was an error parsing the body","code":"bad_body"}`),
 		"not JSON":     respondsWith(422, `{"detail":[{"loc":["body",0],"msg":"JSON decode error"}]}`),
 		"unsupported":  respondsWith(415, "Unsupported Media Type"),
-		"older relay":  respondsWith(200, `{"applied":0,"duplicates":0,"spooled":true,"stale":0}`),
 		"firewall":     respondsWith(403, "<html>Forbidden</html>"),
 		"server error": respondsWith(500, `{"detail":"a bug","code":"internal"}`),
 	} {

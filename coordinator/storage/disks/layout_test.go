@@ -238,7 +238,8 @@ func TestLayout_MigratesAnIndexOfLevel5(t *testing.T) {
 	f.run(5 * time.Second)
 	f.wantPools(map[string]int{"shared/fs": 20, "a/fs": 20, "b/fs": 20})
 
-	f.apply(fsm.EncodeRaiseLevel(registry.Level7))
+	f.apply(fsm.EncodeRaiseLevel(registry.NewestLevel))
+	f.elect()
 	f.run(time.Minute)
 	for _, s := range []*disk{a, b, a} {
 		s.scan()

@@ -15,7 +15,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/storage/disks"
 	"github.com/kvctrl/kvctrl/coordinator/storage/diskscan"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // disk is a server whose store also has a real directory, which the scans read. It implements diskscan.Cluster.
@@ -527,8 +526,6 @@ func TestScan_AcceptsADiskWhoseFirstFilesAreStoredDuringTheScan(t *testing.T) {
 func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 	f := newFleet(t)
 	f.startWithDisk("a")
-	old := newFleetAt(t, registry.Level4)
-	old.startWithDisk("a")
 	target := func(f *fleet, adapter string, paths ...string) error {
 		_, err := f.scans().Target("a", adapter, "/x", map[string][]string{"fs": paths})
 		return err
@@ -546,7 +543,6 @@ func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 	for name, tt := range map[string]struct{ got, want error }{
 		"another adapter": {target(f, "fs_native"), disks.ErrCannotScan},
 		"two directories": {target(f, "", "/x", "/y"), disks.ErrCannotScan},
-		"level 4":         {target(old, ""), disks.ErrCannotScan},
 		"no store":        {step(diskscan.Request{Step: diskscan.StepStore}), disks.ErrBadRequest},
 		"long store ID":   {step(diskscan.Request{Step: diskscan.StepStore, Store: &longID}), disks.ErrBadRequest},
 		"no age":          {add(diskscan.Group{Hashes: []diskscan.Hash{{1}}, Sizes: one}), disks.ErrBadRequest},

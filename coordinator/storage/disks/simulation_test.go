@@ -55,7 +55,7 @@ type server struct {
 	asked          int    // the number of the Tracker's requests
 }
 
-func newFleet(t *testing.T) *fleet { return newFleetAt(t, registry.Level7) }
+func newFleet(t *testing.T) *fleet { return newFleetAt(t, registry.NewestLevel) }
 
 func newFleetAt(t *testing.T, level int) *fleet {
 	sim := simulation.NewStorageFleetAt(t, level, *traceFlag)

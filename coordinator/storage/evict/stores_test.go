@@ -7,7 +7,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // attach records the store of a server's private adapter.
@@ -24,21 +23,18 @@ func (s server) attach(edit func(*topology.Attachment)) {
 
 // The index of 0.5.0 has no locations, and lists all shared stores of a type as one pool.
 func TestLimit_WaitsForTheLocationsAfterAnUpgrade(t *testing.T) {
-	for _, level := range []int{registry.Level5, registry.Level6} {
-		f := newFleet(t)
-		servers := f.addSharedPool("fs", 2)
-		servers[0].storeEach(0, 80)
-		servers[1].storeEach(100, 180)
-		f.Directory().Level = func() int { return level }
-		f.enforce(limitOf(100))
-		f.Run(evict.NewcomerTime / 2)
-		if f.deleted != 0 {
-			t.Errorf("level %d: got %d deletes before the servers could report their locations", level, f.deleted)
-		}
-		f.Run(evict.NewcomerTime)
-		if f.deleted != 70 { // The pool shrinks from 160 keys to 90% of its limit.
-			t.Errorf("level %d: got %d deletes without any location, want 70", level, f.deleted)
-		}
+	f := newFleet(t)
+	servers := f.addSharedPool("fs", 2)
+	servers[0].storeEach(0, 80)
+	servers[1].storeEach(100, 180)
+	f.enforce(limitOf(100))
+	f.Run(evict.NewcomerTime / 2)
+	if f.deleted != 0 {
+		t.Errorf("got %d deletes before the servers could report their locations", f.deleted)
+	}
+	f.Run(evict.NewcomerTime)
+	if f.deleted != 70 { // The pool shrinks from 160 keys to 90% of its limit.
+		t.Errorf("got %d deletes without any location, want 70", f.deleted)
 	}
 }
 

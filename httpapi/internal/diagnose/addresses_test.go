@@ -97,6 +97,7 @@ func TestReportAddresses(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			reg := registry.New(registry.Options{Shards: 1})
+			reg.RaiseLevel(registry.NewestLevel)
 			reg.Register(registry.Registration{WorkerRef: a, IP: "10.0.0.1", Port: 1, PeerInitURL: new("10.0.0.1:2"),
 				At: at - 60*second})
 			reg.Register(registry.Registration{WorkerRef: b, IP: tt.ip, Port: 1, PeerInitURL: new(tt.p2pHost + ":2"),

@@ -12,6 +12,7 @@ import (
 func TestReportExpired_CountsAWholeFleetForAnHour(t *testing.T) {
 	const engines, ranks = 312, 8
 	reg, outage := registry.New(registry.Options{Shards: 1}), time.Unix(1e9, 0)
+	reg.RaiseLevel(registry.NewestLevel)
 	report := registry.LivenessReport{At: registry.Micros(outage.UnixMicro())}
 	for i := range int64(engines * ranks) {
 		worker := registry.WorkerRef{Instance: fmt.Sprint(i / ranks), Worker: i % ranks}
@@ -30,6 +31,7 @@ func TestReportExpired_CountsAWholeFleetForAnHour(t *testing.T) {
 
 func TestReportExpired_EndsWithADeregistration(t *testing.T) {
 	reg, now := registry.New(registry.Options{Shards: 1}), time.Unix(1e9, 0)
+	reg.RaiseLevel(registry.NewestLevel)
 	workers := []registry.WorkerRef{{Instance: "a"}, {Instance: "a", Worker: 1}, {Instance: "b"}}
 	for _, worker := range workers {
 		reg.Register(registry.Registration{WorkerRef: worker, At: 1})

@@ -248,6 +248,7 @@ func TestContested(t *testing.T) {
 // BenchmarkFleet measures the check of one move, and the report of a whole fleet, with 1,000 engines of eight ranks.
 func BenchmarkFleet(b *testing.B) {
 	reg := registry.New(registry.Options{Shards: 1})
+	reg.RaiseLevel(registry.NewestLevel)
 	for i := range int64(8000) {
 		engine, rank := i/8, i%8
 		ip := fmt.Sprintf("10.0.%d.%d", engine/250, engine%250)

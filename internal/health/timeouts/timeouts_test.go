@@ -100,6 +100,7 @@ func TestFind(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg := registry.New(registry.Options{})
+			reg.RaiseLevel(registry.NewestLevel)
 			now := record(t, reg, tt.outcomes).Add(tt.age)
 			got, ok := Find(reg, now, registry.CommandPin).Finding(problem.EngineTimeouts, "a", tt.registered)
 			if ok != (tt.want != "") || got.Urgent != (tt.want == problem.Urgent) {
@@ -139,6 +140,7 @@ func TestFind_Moves(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg := registry.New(registry.Options{})
+			reg.RaiseLevel(registry.NewestLevel)
 			unanswered := Find(reg, record(t, reg, tt.outcomes), registry.CommandPin, registry.CommandMove)
 			if got := slices.Sorted(maps.Keys(unanswered)); !slices.Equal(got, tt.want) {
 				t.Errorf("got timeouts of %q, want %q", got, tt.want)
@@ -161,6 +163,7 @@ func TestFindEngines_IgnoresEarlierProcesses(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg := registry.New(registry.Options{})
+			reg.RaiseLevel(registry.NewestLevel)
 			now, at := record(t, reg, tt.outcomes), registry.Micros(tt.after.Microseconds())
 			reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: tt.restarted}, At: at})
 			a, _ := reg.Worker(registry.WorkerRef{Instance: "a"})
@@ -185,6 +188,7 @@ func TestFind_LateConfirmation(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			reg, dest := registry.New(registry.Options{}), registry.Target{Instance: "b", Location: "l"}
+			reg.RaiseLevel(registry.NewestLevel)
 			reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "b"}})
 			reg.ApplyOps(registry.Ops{Keys: []registry.Key{1},
 				Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "b"}, Location: "l"}})

@@ -14,11 +14,11 @@ import (
 	"testing"
 )
 
-// startFakeEngines starts a replica at a format level, with an engine "a" whose disk has not reported yet.
-func startFakeEngines(t *testing.T, level int) *fakeReplica {
+// startFakeEngines starts a replica with an engine "a" whose disk has not reported yet.
+func startFakeEngines(t *testing.T) *fakeReplica {
 	return startFakeReplica(t, 200, map[string]string{
-		"/admin/status": fmt.Sprintf(`{"node_id":"n1","leader":{"node_id":"n1"},"plane":"engines",`+
-			`"ports":{"engines":9000},"workers":1,"format_level":%d}`, level),
+		"/admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"plane":"engines",` +
+			`"ports":{"engines":9000},"workers":1}`,
 		"/instances": `{"instances":[{"instance_id":"a","workers":[{"locations":[{"location":"LocalCPUBackend"}]}]}]}`,
 		"/clear":     `{"event_id":"E","num_tokens":256}`,
 	})
@@ -48,7 +48,7 @@ func TestClear_Requests(t *testing.T) {
 		"delete a --tokens 1,2 --tenant t --tier L1": {inMemory},
 		"delete a --tokens 1,2 --tenant t --tier l2": {onDisk},
 	} {
-		r := startFakeEngines(t, 12)
+		r := startFakeEngines(t)
 		code, _, stderr := kvctrld(append(strings.Fields(line), "--addr", r.URL)...)
 		if got := r.clears(); code != 0 || !slices.Equal(got, want) {
 			t.Errorf("%s: got exit code %d, stderr %q and the requests %s, want %s", line, code, stderr, got, want)
@@ -99,7 +99,7 @@ func TestDelete_ReportsEachLocation(t *testing.T) {
 		},
 	} {
 		var output strings.Builder
-		engines := startFakeEngines(t, 12)
+		engines := startFakeEngines(t)
 		replica := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			var body struct{ Location string }
 			if r.URL.Path != "/clear" || json.NewDecoder(r.Body).Decode(&body) != nil {
@@ -129,31 +129,28 @@ func TestClear_SendsNothingThatCouldRemoveMore(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, tt := range []struct {
-		level int // the cluster's format level; clearing a prompt needs 12
-		args  []string
-		want  string // part of the error message
+		args []string
+		want string // part of the error message
 	}{
-		{12, []string{"clear", "a", "--tokens", ""}, "--tokens"},
-		{12, []string{"clear", "a", "--tokens", " "}, "empty"},
-		{12, []string{"clear", "a", "--tokens", "[]"}, ""},
-		{12, []string{"clear", "a", "--tokens", `{"tokens":null}`}, ""},
-		{12, []string{"clear", "a", "--text", ""}, "--text needs"},
-		{12, []string{"clear", "a", "--event-id", "--tokens=1,2"}, "another flag"},
-		{12, []string{"delete", "a", "--tokens=1,2", "--salt", "--tier=l1"}, "another flag"},
-		{12, []string{"clear", "a", "--token-file", prompt}, "use --tokens @"},
-		{12, []string{"clear", "a", "--tenant", "t"}, "--tenant needs --tokens"},
-		{12, []string{"clear", "a", "--salt", ""}, "needs --tokens"},
-		{12, []string{"clear", "a", "--tag", "app=chat"}, "--tag needs --tokens"},
-		{12, []string{"clear", "a", "--lora", "sql=/sql"}, "--lora needs --tokens"},
-		{12, []string{"clear", "a", "--tokenize-url", "http://127.0.0.1:1"}, "needs --tokens"},
-		{12, []string{"delete", "a", "--tokens", ""}, "--tokens"},
-		{12, []string{"delete", "a", "--tokens", "1", "--force"}, "only to MP servers"},
-		{12, []string{"delete", "a", "--tokens", "1", "--model", "m"}, "cannot select chunks by model"},
-		{12, []string{"delete", "a", "--tokens", "1", "--tier", "l3"}, "--tier"},
-		{8, []string{"clear", "a", "--tokens", "1"}, "format level 12"},
-		{0, []string{"delete", "a", "--tokens", "1"}, "format level 12"},
+		{[]string{"clear", "a", "--tokens", ""}, "--tokens"},
+		{[]string{"clear", "a", "--tokens", " "}, "empty"},
+		{[]string{"clear", "a", "--tokens", "[]"}, ""},
+		{[]string{"clear", "a", "--tokens", `{"tokens":null}`}, ""},
+		{[]string{"clear", "a", "--text", ""}, "--text needs"},
+		{[]string{"clear", "a", "--event-id", "--tokens=1,2"}, "another flag"},
+		{[]string{"delete", "a", "--tokens=1,2", "--salt", "--tier=l1"}, "another flag"},
+		{[]string{"clear", "a", "--token-file", prompt}, "use --tokens @"},
+		{[]string{"clear", "a", "--tenant", "t"}, "--tenant needs --tokens"},
+		{[]string{"clear", "a", "--salt", ""}, "needs --tokens"},
+		{[]string{"clear", "a", "--tag", "app=chat"}, "--tag needs --tokens"},
+		{[]string{"clear", "a", "--lora", "sql=/sql"}, "--lora needs --tokens"},
+		{[]string{"clear", "a", "--tokenize-url", "http://127.0.0.1:1"}, "needs --tokens"},
+		{[]string{"delete", "a", "--tokens", ""}, "--tokens"},
+		{[]string{"delete", "a", "--tokens", "1", "--force"}, "only to MP servers"},
+		{[]string{"delete", "a", "--tokens", "1", "--model", "m"}, "cannot select chunks by model"},
+		{[]string{"delete", "a", "--tokens", "1", "--tier", "l3"}, "--tier"},
 	} {
-		r := startFakeEngines(t, tt.level)
+		r := startFakeEngines(t)
 		code, _, stderr := kvctrld(append(tt.args, "--addr", r.URL)...)
 		if got := r.clears(); code == 0 || !strings.Contains(stderr, tt.want) || len(got) > 0 {
 			t.Errorf("%q: got exit code %d, stderr %q and the requests %s, want only an error with %q",

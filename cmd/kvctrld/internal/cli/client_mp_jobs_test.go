@@ -93,9 +93,9 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 			stdout:     "nothing to copy: a/b has no recently used chunks that exist only there\n",
 		},
 		{
-			name:       "partial in release 0.3.0",
+			name:       "changed while finishing",
 			args:       "drain a/b",
-			finalState: finishedJob(`"status":"partial","copied_bytes":1,"left_bytes":2048,"unsaved":[]`),
+			finalState: finishedJob(`"status":"done","copied_bytes":1,"left_bytes":2048,"unsaved":[]`),
 			stdout:     "2.0 KiB not copied\n  2.0 KiB: stored or evicted while the drain was finishing",
 		},
 		{
@@ -111,8 +111,8 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 		{
 			name: "cancelled",
 			args: "drain a/b",
-			finalState: finishedJob(`"status":"partial","copied_bytes":1,"left_bytes":9,"unsaved":[],` +
-				`"error":"stopped"`),
+			finalState: finishedJob(`"status":"failed","copied_bytes":1,"left_bytes":9,"unsaved":[],` +
+				`"failure_reason":"cancelled"`),
 			code:   1,
 			stdout: "copied 1 B from a/b in 2s; 9 B not copied\n",
 			stderr: "it was cancelled",
@@ -126,12 +126,11 @@ func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 			stderr: "warm-up of a/b failed: 'a/b' has left or restarted",
 		},
 		{
-			name:       "restarted without a leader",
-			args:       "drain a/b",
-			finalState: finishedJob(`"status":"interrupted"`),
-			fleet:      `{"instance_id":"a/b"}`,
+			name:       "never started",
+			args:       "warm a/b",
+			finalState: finishedJob(`"status":"interrupted","error":"the leader changed"`),
 			code:       1,
-			stderr:     "the server has left or restarted",
+			stderr:     "warm-up of a/b failed: the leader changed",
 		},
 		{
 			name:   "mistyped",

@@ -131,8 +131,7 @@ func TestMPCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 			name: "pin of an uncached prompt",
 			args: []string{"pin", "--tokens", "1", "--model", "m", "--ranks", "1"},
 			responses: map[string]string{
-				"POST /cache/pins":      `{"requested":2,"affected":4,"status":"pinned"}`,
-				"POST /directory/match": `{"instances":[],"shared":[]}`,
+				"POST /cache/pins": `{"requested":2,"affected":4,"status":"pinned","stored":0}`,
 			},
 			wantRequest: `"model_name":"m"`,
 			wantStdout:  []string{"pinned 2 chunks", "no server has stored them yet"},

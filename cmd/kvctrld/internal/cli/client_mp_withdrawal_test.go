@@ -29,7 +29,7 @@ func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.
 		waiting      = done + `"can_stop":false,"p2p_peers_left":["b"]}`
 		dropped      = done + `"can_stop":true}`
 		gained       = done + `"can_stop":false,"new_unique_bytes":1024}`
-		lacksCanStop = done + `"copied_bytes":0}` // from an older replica, or after the drain was cancelled
+		lacksCanStop = done + `"copied_bytes":0}` // after the drain was cancelled
 	)
 	drain := func(states ...string) string {
 		code, stdout, stderr := runScriptedDrain(t, serverWithDrain, states)
@@ -38,7 +38,7 @@ func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.
 		}
 		return stdout
 	}
-	if got := drain(waiting, lacksCanStop, waiting, dropped); !strings.Contains(got, "a can be stopped") {
+	if got := drain(waiting, waiting, dropped); !strings.Contains(got, "a can be stopped") {
 		t.Errorf("after the peer has dropped the server: got %q", got)
 	}
 	if got := drain(waiting, gained); !strings.Contains(got, "stopping a now would lose 1.0 KiB") {
@@ -52,7 +52,7 @@ func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.
 
 	defer func(original time.Duration) { withdrawalTimeout = original }(withdrawalTimeout)
 	withdrawalTimeout = 0
-	got := drain(waiting, lacksCanStop)
+	got := drain(waiting, waiting)
 	if strings.Contains(got, "a can be stopped") || !strings.Contains(got, "a is still a P2P peer of b") {
 		t.Errorf("with a peer that keeps the server: got %q", got)
 	}

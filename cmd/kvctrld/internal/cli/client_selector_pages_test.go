@@ -43,8 +43,9 @@ func TestCommandsFindATenantBeyondTheFirstPageOfModels(t *testing.T) {
 			lastRequest.Store("")
 			_, _, stderr := kvctrld(slices.Concat([]string{command, "--tokens", "1", "--addr", server.URL}, flags)...)
 			got := lastRequest.Load().(string)
-			if !strings.Contains(got, `"cache_salt":"small"`) || !strings.Contains(got, `"world_size":2`) {
-				t.Errorf("%s %q: got request %q (%s), want the small tenant on 2 ranks", command, flags, got, stderr)
+			namesRanks := strings.Contains(got, `"world_size":2`) // A pin covers any number of ranks.
+			if !strings.Contains(got, `"cache_salt":"small"`) || namesRanks != (command == "lookup") {
+				t.Errorf("%s %q: got request %q (%s), want the small tenant", command, flags, got, stderr)
 			}
 		}
 	}

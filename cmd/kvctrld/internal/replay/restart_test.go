@@ -26,14 +26,13 @@ func cyclingRequests(t *testing.T, n int) *trace.Trace {
 	return mustRead(t, text.String())
 }
 
-// replica is a mock of kvctrl that runs drains and warm-ups immediately. It reports the first job as interrupted.
+// replica is a mock of kvctrl that runs drains and warm-ups immediately.
 type replica struct {
 	*httptest.Server
-	fleet       *Fleet
-	mu          sync.Mutex
-	jobs        []string // such as "drain s0"
-	polls       int      // of the latest job's status
-	interrupted bool
+	fleet *Fleet
+	mu    sync.Mutex
+	jobs  []string // such as "drain s0"
+	polls int      // of the latest job's status
 }
 
 func newReplica(t *testing.T) *replica {
@@ -60,11 +59,7 @@ func newReplica(t *testing.T) *replica {
 		defer r.mu.Unlock()
 		fmt.Fprint(w, `{"event_id": "e/1"}`)
 		r.polls = 0
-		job := kind + " " + id
-		if n := len(r.jobs); n > 0 && r.jobs[n-1] == job {
-			return // The client repeats an interrupted job.
-		}
-		r.jobs = append(r.jobs, job)
+		r.jobs = append(r.jobs, kind+" "+id)
 		// A warm-up fills the named server, and a drain fills all others.
 		for i := range r.fleet.servers {
 			s := r.fleet.simulated.Server(i)
@@ -80,11 +75,6 @@ func newReplica(t *testing.T) *replica {
 	m.HandleFunc("GET /events/{id}", func(w http.ResponseWriter, req *http.Request) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		if !r.interrupted {
-			r.interrupted = true
-			fmt.Fprint(w, `{"status": "interrupted"}`)
-			return
-		}
 		status := "done" // from the third poll on
 		r.polls++
 		if r.polls < 3 || req.PathValue("id") != "e/1" {

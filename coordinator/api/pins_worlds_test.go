@@ -3,8 +3,6 @@ package api
 import (
 	"testing"
 	"time"
-
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // wantChunks checks the number of chunks of the pin at a path.
@@ -16,7 +14,7 @@ func (p pinClient) wantChunks(path string, want int) {
 }
 
 func TestPins_OneIDFollowsAConversation(t *testing.T) {
-	withPins(t, registry.Level5, 3, func(p pinClient, c *replicas) {
+	withPins(t, 3, func(p pinClient, c *replicas) {
 		session := pinRequest{id: "s", ttl: 600}
 		for i, turn := range []string{"a", "ab", "ab1", "abc", "abcde"} {
 			pinClient{p.t, c.all[i%3]}.pin(session.withPrompt(turn), 200)
@@ -40,7 +38,7 @@ func TestPins_OneIDFollowsAConversation(t *testing.T) {
 }
 
 func TestPins_LateRetryOfAnEarlierTurnHasNoEffect(t *testing.T) {
-	withPins(t, registry.Level5, 1, func(p pinClient, _ *replicas) {
+	withPins(t, 1, func(p pinClient, _ *replicas) {
 		firstTurn := pinRequest{prompt: "abc", id: "s", ttl: 600, replace: true, eventID: "1"}
 		secondTurn := pinRequest{prompt: "a", id: "s", ttl: 600, replace: true, eventID: "2"}
 		p.pin(firstTurn, 200)
@@ -52,7 +50,7 @@ func TestPins_LateRetryOfAnEarlierTurnHasNoEffect(t *testing.T) {
 }
 
 func TestPins_IDsBelongToATenant(t *testing.T) {
-	withPins(t, registry.Level5, 1, func(p pinClient, _ *replicas) {
+	withPins(t, 1, func(p pinClient, _ *replicas) {
 		for tenant, prompt := range map[string]string{"": "a", "t": "bc", "u": "def"} {
 			p.pin(pinRequest{prompt: prompt, id: "x", eventID: "e", tenant: tenant}, 200)
 			p.wantChunks("/cache/pins/x?cache_salt="+tenant, len(prompt))
