@@ -7,7 +7,6 @@
 // member, a higher format level, a backup that replaces the state, and no-ops for linearizable reads and
 // consistency checks.
 //
-// Callers: ingest, executor and httpapi propose and read; cmd opens and closes the node.
 // Work that must run on one replica only, such as the executor, is a LeaderTask. Usage:
 //
 //	n, err := cluster.Open(ctx, cluster.Options{DataDir: dir, FSM: machine, OnFatal: stop})

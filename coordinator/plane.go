@@ -1,7 +1,5 @@
 // Package coordinator creates and connects the components of the coordinator plane, so that the program need not know them.
 // A new component is added here.
-//
-// Callers: cmd/kvctrld/internal/app, and the Raft simulation in package cluster, which thus tests the real wiring.
 package coordinator
 
 import (

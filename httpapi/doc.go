@@ -17,8 +17,6 @@
 //	err = s.Close(ctx)
 //	cluster.Options{PeerHandlers: map[string]http.Handler{"/rest/": s.PeerHandler()}}
 //
-// Callers: cmd/kvctrld/internal/app.
-//
 // Goroutines: those of packages quick and replica. Close waits until the last handler has
 // returned, including those of the peer port. Handlers share only atomics, pools and the
 // metrics.

@@ -22,9 +22,6 @@
 //	err = s.Serve(ctx)  // until ctx ends; then drains what was accepted
 //	err = s.Close()
 //
-// Callers: cmd/kvctrld/internal/app (life cycle, LivenessTask), httpapi (Stats), cluster (PeerHandler, for
-// the other replicas).
-//
 // Goroutines: Serve starts all of them and waits for them. There is one reader per socket, one goroutine per pending
 // request, the batcher's, one per batch whose waiters are being notified, one for the periodic tasks
 // (runPeriodicTasks), one that checks new addresses, a bounded number that probe the ports of engines, and those of the

@@ -2,7 +2,4 @@
 //
 // A backup is a Header that identifies its origin, followed by a Raft snapshot. fsm/FORMATS.md, "Backups",
 // specifies the bytes, and docs/glossary.md defines the terms.
-//
-// Callers: httpapi/replica serves and restores backups over HTTP; cmd/kvctrld saves, inspects and restores files;
-// cmd/kvctrld/internal/app runs the Schedule.
 package backup

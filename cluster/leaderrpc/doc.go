@@ -4,6 +4,4 @@
 // with its next request. Liveness reports, sync slots and job progress use these.
 //
 // AskAll collects what only each replica knows, such as its lookup rate, its settings or the progress of an erasure.
-//
-// Callers: both planes, httpapi/replica and httpapi/routehealth.
 package leaderrpc

@@ -1,6 +1,4 @@
 // Package memberlist defines the response from which agents learn the cluster's replicas.
-//
-// Callers: httpapi/replica and coordinator/agent/relay.
 package memberlist
 
 // Path is the endpoint's path on both REST ports.

@@ -8,7 +8,5 @@
 // Scans cannot hold up the relay. They have their own goroutines and connections, and no lock is held during their
 // I/O. A system call on a dead mount cannot be canceled, so a scan that is stuck in one is reported and left behind.
 //
-// Callers: cmd/kvctrld.
-//
 // Goroutines: Serve owns the relay, the metrics server, two goroutines for each MP server and one for each disk.
 package agent

@@ -24,8 +24,6 @@
 // Server.features lists all routes and metrics. Each request body is defined once, as a rest.Schema that parses,
 // validates and documents its fields. docs/glossary.md defines the terms, and DESIGN.md explains the decisions.
 //
-// Callers: coordinator runs the server. cmd/kvctrld decodes responses into the exported types.
-//
 // Concurrency: the package starts no goroutines beyond those of rest.Server and replica.Server. Handlers run
 // concurrently, and share only values that are safe for concurrent use.
 package api

@@ -3,8 +3,6 @@
 //
 // The knowledge is local to a replica. It comes from the server's status, which the prober requests about once a
 // minute, and in between from the server's stores and reads, which only an attached engine causes.
-//
-// Callers: coordinator/directory feeds the events, coordinator/servers the status. Lookups for routers read the table.
 package attached
 
 import (

@@ -10,6 +10,4 @@
 //	x := &blend.Index{}
 //	x.Add(&blend.Chunk{Hash: hash, Tokens: packed, Width: width})
 //	matches := finder.Find([]*blend.Index{x}, prompt, chunkSize, 1, usable, nil)
-//
-// Callers: coordinator/directory maintains the indexes, and coordinator/api queries them.
 package blend

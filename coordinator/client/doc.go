@@ -10,6 +10,4 @@
 //
 // coordinator/servers exports Client, Prober and the types in their signatures as aliases, so their methods and fields
 // are public API and must not grow. Add a function that takes the client instead, like Status and Poll.
-//
-// Callers: coordinator/servers, coordinator/repair, coordinator/api, coordinator/hitrate and coordinator.
 package client

@@ -6,8 +6,6 @@
 //
 // Departures last for seconds, so they bypass the log. They work without a leader, and if a replica misses one, the
 // peers that poll it merely take as long as with LMCache's coordinator.
-//
-// Callers: coordinator/api announces and lists departures, and coordinator/liveness passes them to the P2P roster.
 package departure
 
 import (

@@ -3,8 +3,6 @@
 // Deleting a chunk leaves its token IDs in the prefix store's segments, the snapshots and the Raft log. Every replica
 // removes them once an hour, and at once when a purge requests it. The request is a number in the replicated state, so
 // a replica that was down sees it when it has caught up. The leader asks each replica whether it has finished.
-//
-// Callers: coordinator runs an Eraser, and purges in coordinator/servers collect the confirmations.
 package erasure
 
 import (

@@ -6,6 +6,4 @@
 //
 // The package is pure. All times are those of the leader's monotonic clock, unless they are said to be by the server's.
 // The two clocks are never compared directly.
-//
-// Callers: the planners of drains, moves, purges and L1 repairs, and the adoption of streams in coordinator/repair.
 package evidence

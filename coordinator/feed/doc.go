@@ -5,5 +5,5 @@
 //
 // The package never changes replicated state, and applying the log never waits for it.
 //
-// Callers: cmd/kvctrld/internal/app. DESIGN.md explains the design, and docs/glossary.md defines the terms.
+// DESIGN.md explains the design, and docs/glossary.md defines the terms.
 package feed

@@ -12,6 +12,4 @@
 // after it has applied the log, so a replay counts nothing.
 //
 // The same scrapes show which servers fail to store chunks in L2.
-//
-// Callers: coordinator.
 package hitrate

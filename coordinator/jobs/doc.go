@@ -2,6 +2,4 @@
 // follow the rules of package plan: they read the directory and return actions, and a driver does all I/O.
 //
 // coordinator/servers/DESIGN.md explains the decisions, and docs/glossary.md the terms.
-//
-// Callers: coordinator/servers, and the simulation.
 package jobs

@@ -1,7 +1,5 @@
 // Package jobview presents a job in the forms that the REST API uses: as an operation in GET /events,
 // and as the progress report of a move, drain, warm-up or purge.
-//
-// Callers: coordinator lists jobs as operations; coordinator/servers reports their progress.
 package jobview
 
 import (

@@ -12,8 +12,6 @@
 //	c, err := kafka.New(kafka.Options{Servers: brokers, Topic: topic, Log: node, Directory: dir})
 //	tasks = append(tasks, c.LeaderTask())
 //
-// Callers: coordinator runs the task, and coordinator/api reports the statistics.
-//
 // Goroutines: each session starts a bounded number of goroutines and waits for them. One refreshes the topic metadata,
 // one polls for records, and up to four decode one partition each. An outbox commits the decoded batches. If the log is
 // slow or has no quorum, the outbox fills up and polling pauses.

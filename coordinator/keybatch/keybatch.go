@@ -1,6 +1,4 @@
 // Package keybatch collects the keys for one log entry that corrects the index.
-//
-// Callers: coordinator/repair and coordinator/repair/l1repair.
 package keybatch
 
 import (

@@ -27,6 +27,4 @@
 //
 // Below format level 4, the state cannot record that a registration was restored from a backup. The leader therefore
 // expires such registrations at once, and running servers register again.
-//
-// Callers: coordinator runs a Tracker in every replica, and coordinator/api passes heartbeats to it.
 package liveness

@@ -8,6 +8,4 @@
 //
 // LMCache 0.5.6 to 0.5.8 write format version 1 of both files. Neither file records the chunk size with which the
 // hashes were computed. Since LMCache 0.5.8, a key can have tags.
-//
-// Callers: coordinator.
 package lmckpt

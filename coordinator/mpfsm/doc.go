@@ -13,7 +13,4 @@
 // The files entry_*.go have the log entries, and the files snapshot*.go have the snapshot blocks. A function that takes
 // a *codec.Fields describes a wire format once for both directions: it decodes if the field In is set, and encodes
 // otherwise. fsm/FORMATS.md, "The coordinator plane", specifies the bytes, and docs/glossary.md defines the terms.
-//
-// Callers: cmd/kvctrld/internal/app passes the Plane to fsm. The subpackages api, heal, kafka, liveness, lmckpt, outbox
-// and servers propose entries.
 package mpfsm

@@ -1,6 +1,4 @@
 // Package oldest selects the least recently used rows of the chunk table, for many queries in one scan.
-//
-// Callers: coordinator/chunks offers the rows, and coordinator/storage/evict makes the queries.
 package oldest
 
 import (

@@ -14,6 +14,4 @@
 // Each replica decides for itself, from the replicated registrations and incarnations, the leader's heartbeat ages and
 // its own probes. A needless withdrawal costs only P2P hits, and ends with the next heartbeat or successful probe.
 // Package departure tells the replicas of the servers that are shutting down.
-//
-// Callers: coordinator/liveness runs a Roster in every replica, and coordinator/api builds the list.
 package p2p

@@ -7,8 +7,6 @@
 //
 // A driver performs the actions and feeds the results back. Driver is the one used in production; the simulation has
 // another. Planners are written as sequential code, which an Agenda runs as a Task.
-//
-// Callers: coordinator/servers and coordinator/repair run planners, and coordinator/jobs implements some.
 package plan
 
 import "time"

@@ -26,6 +26,4 @@
 //   - A checkpoint is the list of the store's chunks in the companion file of a local snapshot. It pins the slots that
 //     it refers to, which are not reused while the snapshot exists.
 //   - A fragment is a chunk that CacheBlend can match at any position of a prompt (fragments.go).
-//
-// Callers: coordinator, coordinator/directory, coordinator/outbox, coordinator/feed, coordinator/servers.
 package prefixstore

@@ -6,8 +6,6 @@
 // an L2 backend that several servers mount. A variant is one of the sets of tags under which a model's chunks are
 // stored. A coverage (chunks.Coverage) records which servers and pools hold which chunks of the prompt, for one variant
 // and one engine layout. Match processes one coverage at a time, the current coverage, and keeps the longest prefixes.
-//
-// Callers: coordinator/api, coordinator/feed.
 package prompts
 
 import (

@@ -1,7 +1,5 @@
 // Package purge defines the replicated record of a purge, which deletes a tenant or a model from the whole fleet and
 // then erases its token IDs from the replicas. The planner is in package jobs.
-//
-// Callers: coordinator/directory stores the record, and coordinator/jobview presents it.
 package purge
 
 import "github.com/kvctrl/kvctrl/coordinator/chunks"

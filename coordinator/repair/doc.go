@@ -8,6 +8,4 @@
 //     another process has taken it, an adoption returns it to the process that makes progress (adoption.go).
 //
 // DESIGN.md explains the evidence that each repair relies on.
-//
-// Callers: coordinator runs a Healer's task on the leader, and coordinator/api shows its passes.
 package repair

@@ -32,8 +32,5 @@
 //
 // DESIGN.md explains the decisions, and docs/glossary.md the terms.
 //
-// Callers: coordinator/api for operators, coordinator/repair for listings, and coordinator, which runs the
-// leader's tasks.
-//
 // Concurrency: all exported methods may be called from any goroutine.
 package servers

@@ -3,9 +3,6 @@
 // The replicated state has a record of each such server, from format level 6 on. The record ends when the server
 // registers again or is forgotten. The leader also ends it when another server has taken its place, which a Matcher
 // decides, or after Retention.
-//
-// Callers: coordinator/liveness proposes the changes, coordinator/directory stores the records, and coordinator/api
-// reports them.
 package vanished
 
 import (

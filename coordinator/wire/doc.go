@@ -5,6 +5,4 @@
 // (decode.go) handles the rest, and reports validation errors as LMCache does. Both feed a chunkGrouper
 // (group.go), which builds the compact batches of the Raft log. DESIGN.md gives the reasons, and docs/glossary.md
 // defines the terms.
-//
-// Callers: coordinator/api, and coordinator/kafka for events.
 package wire

@@ -13,8 +13,6 @@
 // A leader that is lost between steps 3 and 4 leaves a running event. The first entry of the
 // next term marks it as interrupted, and no leader repeats it.
 //
-// Callers: executor, for commands to workers; coordinator/servers, for those to MP servers.
-//
 // Concurrency: all methods may be called from any goroutine. Every command has its own
 // goroutine, which Do starts and Lead waits for. When leadership is lost, all commands
 // therefore end before those of the next term can start.

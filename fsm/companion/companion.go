@@ -3,8 +3,6 @@
 // Such a snapshot has a second file, its companion, which refers to the data in the store. The store keeps that data
 // for as long as the snapshot exists. A snapshot that leaves the replica is completed with the data on the way out. See
 // cluster/DESIGN.md#the-disk-internaldisk-snapshotsgo.
-//
-// Callers: fsm, cluster and coordinator, which implement and use these interfaces without importing each other.
 package companion
 
 import (

@@ -1,8 +1,5 @@
 // Package statecheck defines how the parts of a replica cooperate to compare its state with that of the other replicas,
 // and to repair it. cluster/DESIGN.md describes the method.
-//
-// Callers: cluster runs the checks. fsm and the planes hash their state for them, the REST servers report the results,
-// and the code that deletes cached data pauses while the replicas disagree.
 package statecheck
 
 import (

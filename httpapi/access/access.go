@@ -1,7 +1,5 @@
 // Package access implements authentication and rate limiting for the REST API: the roles, the API tokens of
 // --auth-file, and a per-client rate limiter. Everything in the package is safe for concurrent use.
-//
-// Callers: httpapi/replica, for every request; cmd/kvctrld/internal/app and cmd/kvctrld, for the configuration.
 package access
 
 import (

@@ -1,6 +1,4 @@
 // Package limitreport reports the usage of limits as metrics and as problems in the status.
-//
-// Callers: the REST APIs of both planes.
 package limitreport
 
 import (

@@ -5,6 +5,5 @@
 // sends MessagePack, as it does to Mooncake's conductor. Both planes serve the same Endpoint, and every replica
 // responds from its own state.
 //
-// Callers: cmd/kvctrld/internal/app creates the Endpoint, and httpapi and coordinator/api mount it. docs/glossary.md
-// defines the terms.
+// docs/glossary.md defines the terms.
 package query

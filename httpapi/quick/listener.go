@@ -1,8 +1,6 @@
 // Package quick is the HTTP fast path for the lookups that routers send for every prompt. It bypasses net/http, whose
 // overhead per request exceeds the cost of a lookup. At the first request that is not eligible for the fast path, the
 // connection is handed to net/http, together with the bytes already read. See httpapi/DESIGN.md.
-//
-// Callers: httpapi/replica.
 package quick
 
 import (

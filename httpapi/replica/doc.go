@@ -17,8 +17,7 @@
 //	s.Handle(s.Routed(append(s.CommonRoutes(), ownRoutes...), document))
 //	cluster.Options{PeerHandlers: map[string]http.Handler{"/rest/": s.PeerHandler()}}
 //
-// Callers: httpapi and coordinator/api. docs/glossary.md defines the terms; in this package, "event" is the legacy
-// name of an operation.
+// docs/glossary.md defines the terms; in this package, "event" is the legacy name of an operation.
 //
 // Goroutines: Serve owns one that samples the activity history. An attempt of a mutation may own one that watches for
 // the loss of the leader, or for a slow command.

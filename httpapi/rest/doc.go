@@ -16,5 +16,5 @@
 //	err := s.Listen(nil)
 //	err = s.Serve(ctx) // blocks until ctx is canceled and running requests have finished
 //
-// Callers: httpapi and coordinator/api, through httpapi/replica. docs/glossary.md defines the terms.
+// docs/glossary.md defines the terms.
 package rest

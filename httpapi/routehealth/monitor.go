@@ -1,7 +1,5 @@
 // Package routehealth checks the path from the caches to the routers: the pod map, the KV events that kvctrl receives
 // from vLLM engines, and the KV events that kvctrl publishes. It reports what is broken as problems and notices.
-//
-// Callers: cmd/kvctrld/internal/app.
 package routehealth
 
 import (

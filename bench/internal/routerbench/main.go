@@ -16,8 +16,6 @@
 //   - events.go, kvctrl.go, outlet.go: the KV events, from the engines or from kvctrl
 //
 // It needs Linux. The endpoint picker listens on all interfaces, so make bench runs it in a network namespace.
-//
-// Callers: make bench LEGS=routers,production-stack.
 package main
 
 import (

@@ -17,6 +17,4 @@
 //  5. Otherwise the machines are reachable and their replicas are stopped or frozen: Leaderless.
 //
 // The result affects only where clients are sent. Raft's safety does not depend on it.
-//
-// Callers: cluster.
 package partition

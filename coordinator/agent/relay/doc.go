@@ -12,8 +12,6 @@
 //	err = r.Open()     // locks and loads the data directory, and starts listening
 //	err = r.Serve(ctx) // blocks until ctx is canceled
 //
-// Callers: cmd/kvctrld and coordinator/agent.
-//
 // Goroutines: Serve owns the HTTP server, and one goroutine each to deliver, to follow the cluster's members and to
 // rebalance. A request starts one goroutine per attempt, which ends with the request.
 package relay

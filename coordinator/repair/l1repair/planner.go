@@ -16,8 +16,6 @@
 //     survivor is a candidate.
 //
 // coordinator/repair/DESIGN.md explains the evidence that a repair relies on.
-//
-// Callers: coordinator/repair, and the simulation.
 package l1repair
 
 import (

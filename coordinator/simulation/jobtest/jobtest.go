@@ -1,6 +1,4 @@
 // Package jobtest provides the prompts and checks for tests of moves, drains and warm-ups.
-//
-// Callers: the tests of package jobs, which run on the simulation, and those of package servers, which use HTTP.
 package jobtest
 
 import (

@@ -1,8 +1,6 @@
 // Package disks keeps the index of each MP server's disk true to the disk. Tracker passes the index to the server that
 // returns with the disk under a new ID, and drops the index of a disk that never returns. Scans is the replicas' side
 // of kvctrld scan. Neither reads a clock or sends a request itself. coordinator/repair/DESIGN.md gives the reasons.
-//
-// Callers: coordinator/repair runs the Tracker on the leader, and coordinator/api serves Scans on every replica.
 package disks
 
 import (

@@ -5,7 +5,7 @@
 // differing file again, and commits the correction. The cluster skips the chunks that cache events have changed since
 // the repair began, so a correction never undoes an event, and an interrupted scan leaves only true corrections.
 //
-// Callers: cmd/kvctrld. coordinator/storage/disks implements the other side of the protocol.
+// coordinator/storage/disks implements the other side of the protocol.
 package diskscan
 
 import (

@@ -8,8 +8,6 @@
 //
 // The planner remembers only its own requests, and a new leader starts without them. coordinator/servers/DESIGN.md
 // explains the decisions.
-//
-// Callers: coordinator/servers and the simulation run the planner, and coordinator/api calls Progress and ListPools.
 package evict
 
 import (

@@ -1,7 +1,5 @@
 // Package inspect connects a purge with those who can see what the index cannot: the scan sidecars, and the index of
 // the engines' own caches. Its state lives only in the leader's memory. A new leader searches again.
-//
-// Callers: the planner of purges opens searches, and coordinator/api delivers the sidecars' results.
 package inspect
 
 import (

@@ -1,7 +1,5 @@
 // Package l2adapter says what to expect when a particular MP server is asked to delete a particular L2 copy. Package
 // l2type has the facts about each type of adapter.
-//
-// Callers: eviction, purges and the delete command.
 package l2adapter
 
 import (

@@ -1,7 +1,4 @@
 // Package l2policy defines the operator's limits for L2 storage, and the leader's report on their enforcement.
-//
-// Callers: cmd/kvctrld builds a Policy, coordinator/storage/evict enforces it, and coordinator/servers
-// passes the Report on to coordinator/api.
 package l2policy
 
 import (

@@ -4,7 +4,7 @@
 // machine therefore must not read them, or two versions of kvctrl would compute different states from one log. When
 // Apply needs a fact from the table, the proposer writes it into the entry. A lint test enforces this.
 //
-// Callers: the coordinator plane, the settings and the CLI. docs/mp/reference/adapters.md is generated from the table.
+// docs/mp/reference/adapters.md is generated from the table.
 package l2type
 
 import (

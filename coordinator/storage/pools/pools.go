@@ -3,8 +3,6 @@
 // The locations that servers report give the first answer (locate.go), and the store IDs that scans read override it
 // (identify.go). The contents of a store only check the result (samples.go). Nothing here reads a clock or sends a
 // request. coordinator/repair/DESIGN.md gives the reasons.
-//
-// Callers: package disks, coordinator/repair, eviction, purges and coordinator/api.
 package pools
 
 import (

@@ -6,8 +6,6 @@
 //
 // Until they have, a repair indexes the listed names, and a purge deletes under the fleet's spelling. That is harmless
 // if the guess is wrong, because a store that preserves names has no such object.
-//
-// Callers: the repair of L2 pools in coordinator/repair, and the planner of purges.
 package spelling
 
 import (

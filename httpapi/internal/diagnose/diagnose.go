@@ -1,8 +1,6 @@
 // Package diagnose explains cache misses and unhealthy workers in the controller plane. It provides the response of
 // POST /diagnose, the miss reason of an empty lookup response, and the problems in a replica's status.
 // docs/reference/codes.md describes the reason codes.
-//
-// Callers: httpapi.
 package diagnose
 
 import (

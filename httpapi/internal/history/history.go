@@ -1,7 +1,5 @@
 // Package history keeps the last hour of a REST server's rates, p99 latencies and L2 usage, in about 100 KB, and marks
 // the drains, restarts and leader changes in it. It samples at a fixed interval, so it adds no work to requests.
-//
-// Callers: httpapi/replica.
 package history
 
 import (

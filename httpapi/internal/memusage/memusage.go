@@ -1,6 +1,4 @@
 // Package memusage measures this process's memory against the limit at which Linux kills it.
-//
-// Callers: httpapi/replica.
 package memusage
 
 import (

@@ -3,8 +3,6 @@
 // LMCache ignores unknown query parameters and body fields, and keeps the last value of a repeated one. kvctrl does the
 // same on most routes, but a delete that ignores a misspelled "tier" destroys more than was asked for, and no write may
 // ignore a scope, a dry run or a TTL.
-//
-// Callers: httpapi/replica.
 package strict
 
 import (

@@ -1,6 +1,4 @@
 // Package webui holds the web UI of both planes, and assembles it into one HTML document. See DESIGN.md.
-//
-// Callers: httpapi/replica.
 package webui
 
 import (

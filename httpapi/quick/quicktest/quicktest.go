@@ -1,7 +1,5 @@
 // Package quicktest is a differential test of the HTTP fast path (package quick) against plain net/http. Both must send
 // identical responses to identical request bytes.
-//
-// Callers: tests of httpapi and coordinator/api.
 package quicktest
 
 import (

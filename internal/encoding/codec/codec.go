@@ -1,8 +1,6 @@
 // Package codec has the building blocks of all log entries and snapshot sections: minimal
 // varints, zigzag for signed numbers, strings with their length before them. fsm/FORMATS.md,
 // "Building blocks", is the normative text.
-//
-// Callers: fsm, and the control planes that keep entries and sections of their own.
 package codec
 
 import (

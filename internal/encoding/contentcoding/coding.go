@@ -1,6 +1,4 @@
 // Package contentcoding recognizes compressed HTTP request bodies, and expands those in zstd within a memory limit.
-//
-// Callers: httpapi/rest, coordinator/api and coordinator/agent/relay.
 package contentcoding
 
 import (

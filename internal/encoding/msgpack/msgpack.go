@@ -1,9 +1,6 @@
 // Package msgpack reads and writes MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md). A Reader
 // checks every length against the remaining input, and does not allocate: strings are slices of the input.
 //
-// Callers: lmcache for the messages of engines, internal/routers/kvevents for KV events, and httpapi/query for the requests of
-// routers.
-//
 // Concurrency: a Reader has one owner. Functions may be called by any goroutine.
 package msgpack
 

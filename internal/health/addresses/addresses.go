@@ -4,9 +4,6 @@
 // is therefore only a claim: containers on different machines can have the same one, a new engine can get that of a
 // stopped one, and a copied configuration file has another machine's p2p_host. The package compares claims with each
 // other. It does no I/O, and never proposes a better address.
-//
-// Callers: executor refuses the commands that have a conflict, httpapi reports conflicts in the status, and ingest
-// looks for signs of life from contested workers.
 package addresses
 
 import (

@@ -1,7 +1,5 @@
 // Package failing finds the engines and MP servers whose commands keep being refused or keep failing. A refusal leaves
 // no record in the log, so only the leader can tell.
-//
-// Callers: executor/lifecycle, for the commands of both planes, and httpapi/replica, for its own refusals by route.
 package failing
 
 import (

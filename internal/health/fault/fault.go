@@ -1,6 +1,4 @@
 // Package fault decides whose fault a failed command is, from the cause in its record.
-//
-// Callers: executor, which records the causes below; executor/lifecycle and package timeouts, which report members.
 package fault
 
 import "github.com/kvctrl/kvctrl/registry"

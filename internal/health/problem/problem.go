@@ -6,8 +6,6 @@
 // run make docs:
 //
 //	problems.AddFinding(problem.SameID.Newf("registered from %s and %s", a, b).Of(problem.Server, id))
-//
-// Callers: httpapi/replica collects the findings, which both planes, routehealth and the CLI create.
 package problem
 
 import (

@@ -1,7 +1,5 @@
 // Package timeouts is the record of the engines and MP servers that are not responding. It is derived from the
 // replicated operations, so all replicas agree on it, also after a change of leader.
-//
-// Callers: the status of both planes, and the executor before a move.
 package timeouts
 
 import (

@@ -17,7 +17,6 @@
 // The protocol is ZMTP 3.1 (https://rfc.zeromq.org/spec/37/) with the NULL mechanism, which
 // every libzmq since 4.0 speaks.
 //
-// Callers: ingest, internal/routers/publish, internal/routers/engines, internal/sim/simworker. Goroutines of a Socket: one that accepts,
-// one that sends heartbeats, one for each connection, and one for each connection with something
-// to send. Close waits for all. A Link has none.
+// Goroutines of a Socket: one that accepts, one that sends heartbeats, one for each connection, and one for each
+// connection with something to send. Close waits for all. A Link has none.
 package zmtp

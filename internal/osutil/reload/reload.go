@@ -1,7 +1,5 @@
 // Package reload reloads a value when its files change, so that a renewed certificate or an edited
 // list needs no restart.
-//
-// Callers: cluster, httpapi, routers.
 package reload
 
 import (

@@ -20,6 +20,5 @@
 // found) is bounded and local to the process. Each replica rebuilds the state from its own lookups after a restart.
 // The package never modifies the registry.
 //
-// Callers: httpapi (lookups, status, metrics, diagnosis), and through cmd/kvctrld/internal/app the executor, which
-// needs the keys of moved chunks. The package starts no goroutines, and all methods are safe for concurrent use.
+// The package starts no goroutines, and all methods are safe for concurrent use.
 package promptkeys

@@ -1,6 +1,4 @@
 // Package promptlimit defines how many tokens the prompt of one request may have.
-//
-// Callers: the request parsers in httpapi, httpapi/query and coordinator/wire.
 package promptlimit
 
 import "fmt"

@@ -12,6 +12,5 @@
 // special tokens that the file adds (for Llama 3, one at the beginning of a text);
 // testdata/record.py recorded examples. DESIGN.md explains why this is not a library.
 //
-// Callers: cmd/kvctrld, for its --text; httpapi/replica, for /tokenize. No goroutines. A Tokenizer is immutable, and
-// several goroutines may use it.
+// The package starts no goroutines. A Tokenizer is immutable, and several goroutines may use it.
 package tokenizer

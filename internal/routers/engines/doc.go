@@ -24,7 +24,4 @@
 //
 // Goroutines: Serve starts one goroutine per stream, and waits for all of them before it returns. One RWMutex,
 // index.mu, guards the index and the set of pods. It is never held during network I/O.
-//
-// Callers: cmd/kvctrld/internal/app creates the Engines, and passes it to httpapi/query, internal/routers/publish and
-// coordinator/api.
 package engines

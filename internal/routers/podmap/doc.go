@@ -15,6 +15,5 @@
 //
 // Goroutines: Watcher.Serve starts two goroutines per entry of the kubernetes section, and waits for them.
 //
-// Callers: cmd/kvctrld/internal/app, internal/routers/publish, httpapi/query and coordinator/api. docs/glossary.md defines the
-// terms.
+// docs/glossary.md defines the terms.
 package podmap

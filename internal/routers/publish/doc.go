@@ -13,5 +13,5 @@
 // Serve and the leader task wait for the goroutines that they start. One mutex guards the shared state;
 // it is never held while a batch is encoded or sent.
 //
-// Callers: cmd/kvctrld/internal/app. DESIGN.md explains the design, and docs/glossary.md defines the terms.
+// DESIGN.md explains the design, and docs/glossary.md defines the terms.
 package publish

@@ -8,6 +8,4 @@
 // The generator shares a machine with the system under test, so it simulates only what a controller can observe: its
 // workers share connections, and have no cache, no heartbeats and no command handling. Package simworker has complete
 // workers.
-//
-// Callers: kvctrld bench, and a benchmark in e2e that needs load in the background.
 package loadgen

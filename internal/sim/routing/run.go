@@ -7,8 +7,6 @@
 // responses, so the two are comparable only if the fleet is not overloaded.
 //
 // Everything here is deterministic.
-//
-// Callers: packages estimate and replay.
 package routing
 
 import (

@@ -17,8 +17,6 @@
 // engines that span servers. Server.HangPrefetches, Server.LoseReports, Server.DelayReports and Engine.Disconnect
 // inject faults.
 //
-// Callers: kvctrld simulate, the demo, cmd/kvctrld/internal/replay, and tests.
-//
 // Concurrency: all methods may be called from any goroutine, unless their comments say otherwise. The servers of a
 // Fleet share one mutex. A Server has goroutines for its HTTP port, its heartbeats, its peer discovery and its reports.
 // Stop and Kill wait for them.

@@ -20,8 +20,7 @@
 // Not simulated: disks (a location with a disk's name is only a name), layer-wise mode, the plugin's
 // fence, and LMCache's bugs (ghosts, a source deleted although the target failed).
 //
-// Callers: kvctrld simulate and bench, the demo, and tests of all packages. It does not
-// import ingest: it only knows the controller through the protocol.
+// The package does not import ingest: it only knows the controller through the protocol.
 //
 // Goroutines of a Worker, all waited for by Stop and Kill: sender, heartbeat, command port, and a
 // full sync while one is running.

@@ -9,8 +9,6 @@
 //   - detect.go, turns.go: what a trace does not state: its block size, its time unit and its conversations
 //   - lifetime.go, shared_logs.go: what logs do not state: which server wrote them, and which ran at the same time
 //   - tree.go: the prefix tree
-//
-// Callers: kvctrld estimate and kvctrld bench trace, through the packages estimate, routing and replay.
 package trace
 
 import (

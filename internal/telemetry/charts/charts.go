@@ -1,6 +1,4 @@
 // Package charts has the values that a plane contributes to the charts of the web UI, apart from counters.
-//
-// Callers: the coordinator plane, which samples them, and httpapi, which keeps their history.
 package charts
 
 // Storage is the usage of the L2 pools against their limits.

@@ -1,6 +1,4 @@
 // Package hitrate defines how cache hit rates are counted and reported.
-//
-// Callers: coordinator/hitrate produces the reports, and the REST servers and the CLI show them.
 package hitrate
 
 import (

@@ -1,7 +1,5 @@
 // Package limits describes how much of a fixed limit is in use, so that operators hear of it before it rejects
 // anything.
-//
-// Callers: both planes measure their limits, and limitreport turns the results into metrics and problems.
 package limits
 
 // HighPercent is the usage from which a limit is reported as a problem. The alert KvctrlLimitNearlyReached agrees.

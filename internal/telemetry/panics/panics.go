@@ -2,8 +2,7 @@
 //
 // It must not be used for the state machine or for Raft, whose state a panic may have damaged.
 //
-// Callers: kvctrld supervises all leader tasks, and the background services that can start over. Commands, jobs and
-// repairs are also guarded one by one, so that a panic in one does not interrupt the others.
+// Commands, jobs and repairs are guarded one by one, so that a panic in one does not interrupt the others.
 package panics
 
 import (

@@ -1,7 +1,5 @@
 // Package scrape exports metrics whose values are computed at scrape time. A Family describes how to derive its series
 // from a sample. New combines families into a prometheus.Collector that takes one sample per scrape.
-//
-// Callers: httpapi/replica, and the REST servers on top of it.
 package scrape
 
 import (

@@ -1,7 +1,5 @@
 // Package skipreason explains why a drain or a warm-up did not copy some chunks, so that the CLI and the web UI use the
 // same words.
-//
-// Callers: cmd/kvctrld and httpapi/internal/webui.
 package skipreason
 
 // Explanations maps the reason codes for chunks that a job skipped to explanations for the user.

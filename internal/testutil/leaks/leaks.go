@@ -1,6 +1,4 @@
 // Package leaks finds goroutines that the tests of a package leave behind.
-//
-// Callers: the TestMain of packages that start goroutines.
 package leaks
 
 import (

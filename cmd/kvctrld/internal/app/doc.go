@@ -5,7 +5,5 @@
 //
 //	err := app.Run(ctx, config, discover, onConfigured, log) // runs until ctx ends or a component fails
 //
-// Callers: the commands in cmd/kvctrld/internal/cli.
-//
 // Goroutines: the components start their own. Run returns when all of them have ended.
 package app

@@ -1,7 +1,5 @@
 // Package estimate answers whether kvctrl would improve a fleet's routing. It runs recorded traffic through the
 // model of package routing with each policy, with other numbers of router replicas, and with other cache sizes.
-//
-// Callers: kvctrld estimate.
 package estimate
 
 import (

@@ -1,7 +1,5 @@
 // Package logqueue keeps a slow or stuck reader of the log, such as journald or a container runtime, from stalling the
 // process that writes it. Raft and commands log as they work, so a blocking write would stop both.
-//
-// Callers: package cli puts a Writer in front of the standard error of a replica, an agent and a relay.
 package logqueue
 
 import (

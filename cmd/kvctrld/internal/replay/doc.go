@@ -8,6 +8,4 @@
 //   - index.go: what the router knows about the caches; client.go: the requests to kvctrl
 //   - restart.go: a rolling restart during the replay
 //   - benchmark.go: the runs behind kvctrld bench trace
-//
-// Callers: kvctrld bench trace.
 package replay

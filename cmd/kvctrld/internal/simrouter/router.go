@@ -1,7 +1,5 @@
 // Package simrouter is a simulated request router. It sends simulated conversations to the instances of a simulated
 // fleet, and learns where prompts are cached only through kvctrl's REST API, as a real router does.
-//
-// Callers: the simulate command.
 package simrouter
 
 import (

@@ -3,8 +3,6 @@
 // The process binds the socket itself, and leaves a copy in systemd's file descriptor store, which passes it to the
 // next process. Unlike a socket unit, that needs no second setting for the address, and a stopped service stays
 // stopped. The unit needs Type=notify and FileDescriptorStoreMax=1. See sd_notify(3) and sd_listen_fds(3).
-//
-// Callers: cmd/kvctrld.
 package systemd
 
 import (

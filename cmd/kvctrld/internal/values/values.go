@@ -1,7 +1,5 @@
 // Package values parses the values of settings, flags and arguments. The parsers are lenient, because shells, YAML
 // files and env files write and quote the same value in different ways.
-//
-// Callers: cmd/kvctrld/internal/cli and cmd/kvctrld/internal/settings.
 package values
 
 import (

@@ -1,8 +1,6 @@
 // Package verify implements kvctrld verify. It checks that running vLLM servers store prompts where kvctrl finds them,
 // and that they give the same output after a cache hit, a move or a read from a peer. It uses only their ordinary API,
 // and deletes nothing. DESIGN.md explains the method.
-//
-// Callers: cli.
 package verify
 
 import (

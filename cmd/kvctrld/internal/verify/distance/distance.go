@@ -1,7 +1,5 @@
 // Package distance decides whether a model gives the same output from a loaded KV cache as from one that it has
 // computed. It only computes, and ../DESIGN.md explains the method and its limits.
-//
-// Callers: verify.
 package distance
 
 import (
