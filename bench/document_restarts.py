@@ -24,7 +24,7 @@ A restart stalls the lookups that wait for a stopped P2P peer, and loses cache h
 
 Eight simulated MP servers serve the Mooncake trace. Once their caches are full, one is restarted every 5 minutes and stays down for
 30 s. Each has 312 GiB of L1, no L2 and a 100 Gbit/s network, and gets no requests during its drain. kvctrl's real index and planners
-run in the [deterministic simulation](../../coordinator/internal/simulation/DESIGN.md), so the results do not depend on the machine.
+run in the [deterministic simulation](../../coordinator/simulation/DESIGN.md), so the results do not depend on the machine.
 {notes} ± is the standard error, and chunks on a peer do not count as hits.
 
 | Scenario | Token hit rate | Time to first token, p90 | Longest lookup stall |

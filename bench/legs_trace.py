@@ -116,7 +116,7 @@ def restarts(leg: Leg) -> list[Row]:
     """R4: the hit rate during a rolling restart and after a scale-out, in virtual time. RESTART_SEEDS sets the number of runs."""
     path = os.path.abspath(path_of_trace())
     seeds = max(int(os.environ.get("RESTART_SEEDS", 10)), 2)
-    figures = leg.go("./coordinator/internal/simulation", "Restart|ScaleOut", "-benchtime", f"{seeds}x", "-sim.requests", path)
+    figures = leg.go("./coordinator/simulation", "Restart|ScaleOut", "-benchtime", f"{seeds}x", "-sim.requests", path)
     leg.commands[-1] = leg.commands[-1].replace(path, "$TRACE")
     leg.notes.append(f"Each figure is the mean of {seeds} runs.")
     return restart_rows(figures)

@@ -1,5 +1,5 @@
-// Package coordinator creates and connects the components of the coordinator plane, so that the program need not know them.
-// A new component is added here.
+// Package coordinator creates and connects the components of the coordinator plane, so that the program need not know
+// them. A new component is added here.
 package coordinator
 
 import (

@@ -15,7 +15,7 @@
 //	err := o.Serve(ctx)                // runs until ctx ends, then drains the queue
 //	result, err := o.Put(ctx, batches) // ErrQueued: accepted, but not yet committed
 //
-// coordinator/kafka has its own Outbox.
+// A replica has one Outbox for the REST API, and coordinator/kafka has another.
 //
 // Goroutines: Serve starts maxInFlight goroutines and waits for them. One mutex guards the queue, and is never held
 // during I/O.

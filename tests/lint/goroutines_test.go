@@ -2,26 +2,27 @@ package lint
 
 import (
 	"go/ast"
-	"slices"
 	"strings"
 	"testing"
 )
 
 // In these directories, a panic must not end the replica. cmd/kvctrld/internal/app/DESIGN.md explains the exceptions.
 var (
-	guardedDirs   = []string{"coordinator/", "routers/", "internal/replication/"}
+	guardedDirs = []string{
+		"coordinator", "internal/routers", "httpapi/query", "cluster/leaderrpc", "cluster/memberlist", "fsm/statecheck",
+	}
 	unguardedDirs = []string{
-		"coordinator/prefixstore/", "coordinator/outbox/", "coordinator/", // These own damageable state.
-		"coordinator/plan/",        // Its driver guards each planner.
-		"coordinator/agent/relay/", // It runs in the agent.
-		"coordinator/simulation/",  // It must fail on any panic.
+		"coordinator/prefixstore", "coordinator/outbox", // These own damageable state.
+		"coordinator/plan",                                  // Its driver guards each planner.
+		"coordinator/agent", "coordinator/storage/diskscan", // These run in the agent.
+		"coordinator/simulation", // It must fail on any panic.
 	}
 )
 
 func TestGuardedPackagesStartGoroutinesWithAGroup(t *testing.T) {
 	eachFile(t, func(t *testing.T, pkg, name string, f *ast.File) {
-		isBelow := func(dir string) bool { return strings.HasPrefix(pkg+"/", dir) }
-		if !slices.ContainsFunc(guardedDirs, isBelow) || slices.ContainsFunc(unguardedDirs, isBelow) {
+		// Package coordinator itself runs the outbox, which owns damageable state.
+		if !isBelow(pkg, guardedDirs...) || isBelow(pkg, unguardedDirs...) || pkg == "coordinator" {
 			return
 		}
 		// Loading a snapshot is part of the state machine, which is not guarded.

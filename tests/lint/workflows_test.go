@@ -33,7 +33,8 @@ func TestWorkflowsRunEveryStage(t *testing.T) {
 func TestManualListsEveryStage(t *testing.T) {
 	want := matchedWords(t, ".ci/run", `_stages='([^']+)'`)
 	var got []string
-	for _, word := range matchedWords(t, "docs/contributing/testing.md", `(?m)^\| ([^|]+) \| (?:CI|Nightly|Release) \|`) {
+	const row = `(?m)^\| ([^|]+) \| (?:CI|Nightly|Release) \|`
+	for _, word := range matchedWords(t, "docs/contributing/testing.md", row) {
 		got = append(got, strings.Trim(word, "`,"))
 	}
 	slices.Sort(got)

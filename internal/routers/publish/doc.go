@@ -7,7 +7,7 @@
 //
 //	p := publish.New(publish.Options{Source: feed, Map: watcher, Connect: addresses, Ready: node.Ready})
 //	serve = append(serve, p.Serve)
-//	tasks = append(tasks, p.LeaderTask())
+//	tasks = append(tasks, cluster.LeaderTask{Name: name, Run: p.Lead})
 //
 // Goroutines: Serve starts one that follows the source and one per port. Each connection has two more.
 // Serve and the leader task wait for the goroutines that they start. One mutex guards the shared state;

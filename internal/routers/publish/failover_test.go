@@ -66,7 +66,7 @@ func startReplicas(t *testing.T, size int, source routers.Source, connect string
 			if err := r.node.Start(t.Context(), cluster.Options{
 				DataDir: disk, NodeID: fmt.Sprintf("n%d", i+1), PeerAddr: "127.0.0.1:0", URL: urls[i], MinFreeBytes: -1,
 				Join: urls, BootstrapExpect: size, Discover: discover,
-				LeaderTasks: []cluster.LeaderTask{p.LeaderTask()},
+				LeaderTasks: []cluster.LeaderTask{{Name: "KV events", Run: p.Lead}},
 				FSM:         state, Members: func() []registry.Member { return state.Registry().Members() },
 			}); err != nil {
 				t.Error(err)

@@ -167,7 +167,7 @@ func startLeader(t testing.TB, o Options) *Publisher {
 	var wg sync.WaitGroup
 	for _, run := range []func() error{
 		func() error { return p.Serve(ctx) },
-		func() error { return p.LeaderTask().Run(ctx, 7) },
+		func() error { return p.Lead(ctx, 7) },
 	} {
 		wg.Go(func() {
 			if err := run(); err != nil {

@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
@@ -23,20 +22,18 @@ const (
 	reconnectDelay = 200 * time.Millisecond
 )
 
-// LeaderTask returns the task that maintains the outbound connections. Only the leader runs it, because
+// Lead maintains the outbound connections until ctx ends. It is a leader task, because
 // llm-d counts references and would count the events of several replicas more than once.
-func (p *Publisher) LeaderTask() cluster.LeaderTask {
-	return cluster.LeaderTask{Name: "KV events for routers", Run: func(ctx context.Context, _ uint64) error {
-		var wg panics.Group
-		ctx = wg.Attach(ctx)
-		for _, endpoint := range p.opts.Connect {
-			wg.Go(func() { p.maintainEndpoint(ctx, endpoint) })
-		}
-		<-ctx.Done()
-		wg.Wait()
-		p.routers.clearErrors()
-		return nil
-	}}
+func (p *Publisher) Lead(ctx context.Context, _ uint64) error {
+	var wg panics.Group
+	ctx = wg.Attach(ctx)
+	for _, endpoint := range p.opts.Connect {
+		wg.Go(func() { p.maintainEndpoint(ctx, endpoint) })
+	}
+	<-ctx.Done()
+	wg.Wait()
+	p.routers.clearErrors()
+	return nil
 }
 
 // maintainEndpoint keeps a connection to every address that the endpoint's host name resolves to, until ctx

@@ -16,6 +16,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cluster/backup"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/api"
@@ -161,7 +162,8 @@ func (p *process) addRouters() error {
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
 	p.supervise("pod map", pods.Serve)
 	p.supervise("KV event publisher", publisher.Serve)
-	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, publisher.LeaderTask()))
+	task := cluster.LeaderTask{Name: "KV events for routers", Run: publisher.Lead}
+	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, task))
 	return nil
 }
 

@@ -76,7 +76,9 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 	defer redirecting.Close()
 	for wantKey, c := range map[string]replicaConfig{
 		"of the environment": {},
-		"first":              {Config: app.Config{Coordinator: coordinator.Coordinator{Keys: []string{"first", "second"}}}},
+		"first": {Config: app.Config{
+			Coordinator: coordinator.Coordinator{Keys: []string{"first", "second"}},
+		}},
 	} {
 		headers = nil
 		if _, err := c.discover(context.Background(), redirecting.URL); err != nil || len(headers) != 2 {

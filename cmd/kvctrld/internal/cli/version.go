@@ -32,7 +32,7 @@ func newVersion() *cobra.Command {
 func versionText() string {
 	build := currentBuild()
 	return fmt.Sprintf("kvctrld %s (%s) %s\nLMCache worker protocol 0.3.3 to 0.5.7\nformat levels %d to %d\n",
-		build.version, build.commit, runtime.Version(), registry.Level1, registry.NewestLevel)
+		build.version, build.commit, runtime.Version(), registry.OldestLevel, registry.NewestLevel)
 }
 
 // buildID identifies a kvctrld binary.

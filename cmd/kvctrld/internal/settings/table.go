@@ -89,7 +89,7 @@ func clusterSettings(c *Config) Group {
 			Choice("bolt", "wal")),
 		setting(&c.FormatLevel, "format-level", registry.NewestLevel, "",
 			"highest data format level that the cluster may write. Keep the previous release's level during an "+
-				"upgrade so that rollback stays possible", between(registry.Level1, registry.NewestLevel)),
+				"upgrade so that rollback stays possible", between(registry.OldestLevel, registry.NewestLevel)),
 		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "growth of the Raft log, in bytes, that "+
 			"triggers a snapshot. The effective threshold is the larger of this value and half the size of the "+
 			"last snapshot", atLeast[int64](1<<20)),
