@@ -1,4 +1,4 @@
-// Package plural formats counts for messages.
+// Package plural formats counts with their nouns, for messages and tables.
 package plural
 
 import "fmt"

@@ -103,7 +103,8 @@ func readYAML(path string) (root *yaml.Node, byKey map[string]any, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	if root, err = yamlfile.Parse(content); root != nil {
+	root, err = yamlfile.Parse(content)
+	if root != nil {
 		err = root.Decode(&byKey)
 	}
 	return root, byKey, err
