@@ -19,8 +19,8 @@ var (
 	})
 	EngineCommandsFail = Workers.define(Type{
 		Code: "engine_commands_fail", Severity: Urgent,
-		Cause: "An engine's commands keep getting `busy`, or it causes them or the moves to it to fail: most of them " +
-			"for 15 s, or five in a row over 30 s or more",
+		Cause: "An engine's commands keep getting `busy`, or its commands or the moves to it fail through its " +
+			"fault: most of them for 15 s, or five in a row over 30 s or more",
 		Remedy: "see kvctrld events for the errors, and check the engine's log",
 	})
 	WorkerExpired = Workers.define(Type{
