@@ -24,7 +24,7 @@ func checkAddresses(r *registry.Registry, source, dest []registry.WorkerInfo) er
 	for i, w := range dest {
 		switch {
 		case w.Instance != source[i].Instance:
-		case w.Plugin: // It copies the chunks without a transfer.
+		case w.HasSupportedPlugin(): // It copies the chunks without a transfer.
 			continue
 		default:
 			return planErrorf("same_place", "instance %q cannot move a prompt between its own locations without %s, "+

@@ -42,8 +42,7 @@ func (s cacheState) needsCheck(w registry.WorkerInfo, now time.Time) bool {
 	if !s.isWorking(w) {
 		return true
 	}
-	reportsPauses := w.PluginProtocol >= pluginwire.ReadsPeers
-	return reportsPauses && now.Sub(s.checked) >= cacheRecheckInterval
+	return w.HasSupportedPlugin() && now.Sub(s.checked) >= cacheRecheckInterval
 }
 
 // checkCaches checks each engine until its cache works, and from then on only if its plugin can report a pause. It is a

@@ -83,7 +83,7 @@ func (f *fixture) startCachingEngine(instance string, reply replyFunc) *worker {
 	w := f.startEngine(instance, reply)[0]
 	f.commitBatch(2, func(b *fsm.Batch) {
 		b.Register(registry.Registration{WorkerRef: workerRef(instance, 0), IP: "127.0.0.1", Port: w.port, At: 2,
-			Plugin: true, ReleasesPins: true, PluginProtocol: pluginwire.ReadsPeers})
+			Plugin: true, ReleasesPins: true, PluginProtocol: pluginwire.OldestSupported})
 	})
 	f.admit(instance, 0, cpu, 4)
 	return w
@@ -109,7 +109,7 @@ func TestCheckCaches_FindsALaterPauseAndItsEnd(t *testing.T) {
 		older := f.startEngine("older", healthy)[0]
 		f.commitBatch(2, func(b *fsm.Batch) {
 			b.Register(registry.Registration{WorkerRef: workerRef("older", 0), IP: "127.0.0.1", Port: older.port, At: 2,
-				Plugin: true, ReleasesPins: true, PluginProtocol: pluginwire.Clears})
+				Plugin: true, ReleasesPins: true, PluginProtocol: pluginwire.OldestSupported - 1})
 		})
 		entries := f.log.Len()
 		wantFailed := func(want ...registry.WorkerRef) {

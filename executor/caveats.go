@@ -20,30 +20,24 @@ func (c Command) CaveatsIn(reg *registry.Registry) []string {
 
 // caveats returns a command's warnings, with the worst effect first.
 func (c *Command) caveats(has plugins) (warnings []string) {
-	remedy := "Install"
-	if has.source && c.Kind != registry.CommandMove {
-		remedy = "Upgrade"
-	}
 	bug := func(format string, args ...any) {
-		warnings = append(warnings, fmt.Sprintf(format, args...)+". "+remedy+" "+pluginName+" to fix this bug")
+		warnings = append(warnings, fmt.Sprintf(format, args...)+". Install "+pluginName+" to fix this bug")
 	}
 	source := c.Source.Instance
 	switch c.Kind {
 	case registry.CommandClear:
-		if !has.sourceReleasesPins && c.Source.Location == cpuBackend {
+		if !has.source && c.Source.Location == cpuBackend {
 			bug("if a request reaches instance %q during a clear, LMCache can store wrong KV data for it, which "+
 				"corrupts later answers. Clear only engines that get no requests", source)
 		}
 	case registry.CommandPin:
-		if !has.sourceReleasesPins {
+		if !has.source {
 			bug("from LMCache 0.5.7, a pin lasts until instance %q restarts. An engine whose cache is full of pins "+
 				"stops caching, or hangs if it has a disk", source)
 		}
 	case registry.CommandCompress:
-		if !has.sourceReleasesPins {
-			bug("compression destroys the values of an FP8 cache")
-		}
 		if !has.source {
+			bug("compression destroys the values of an FP8 cache")
 			bug("LMCache cannot load compressed chunks: until you decompress this prompt, a request that shares its "+
 				"first chunk crashes instance %q", source)
 		}

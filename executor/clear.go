@@ -171,7 +171,7 @@ func (op *operation) unmarkCleared() {
 		// uncleared is too low if events were on their way when the clear began. That is harmless only with the plugin,
 		// so on an unmodified engine, every listed chunk counts.
 		remaining := op.current(t.source.WorkerRef, cpuBackend).Keys
-		if t.source.Plugin {
+		if t.source.HasSupportedPlugin() {
 			remaining = op.uncleared(t.source)
 		}
 		onlyMovedRemain := remaining <= int64(len(op.held(stream, op.movedAndUncompressed(stream))))
@@ -207,7 +207,7 @@ func (op *operation) movedAndUncompressed(stream registry.StreamRef) (keys []reg
 
 // keptByClear explains which chunks survive a clear of the source.
 func (op *operation) keptByClear() string {
-	if op.tasks[0].source.Plugin {
+	if op.tasks[0].source.HasSupportedPlugin() {
 		return "LMCache keeps chunks that are pinned or in use"
 	}
 	return "LMCache keeps chunks that are pinned, in use, decompressed or moved"
@@ -220,7 +220,7 @@ func (op *operation) explainNothingCleared() string {
 	switch {
 	case !isRepaired(op.command.Source.Location):
 		return clearableLocations + "; stop the engine and delete the data instead"
-	case op.tasks[0].source.ReleasesPins:
+	case op.tasks[0].source.HasSupportedPlugin():
 		return op.keptByClear() + "; unpin them, or retry when its requests have ended"
 	}
 	return op.keptByClear() + "; restart the engine to remove them"

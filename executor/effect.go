@@ -185,7 +185,7 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 	failed := failuresOf(f)
 	mayBeStuck := failed.has(pluginwire.PeerSilent) || f.Cause == string(CauseTimeout)
 	switch {
-	case c.Kind == registry.CommandMove && !partner.Plugin && mayBeStuck:
+	case c.Kind == registry.CommandMove && !partner.HasSupportedPlugin() && mayBeStuck:
 		f.Detail += fmt.Sprintf(" (if the prompt did not fit, instance %q caches nothing until you restart it)",
 			partner.Instance)
 	case f.Cause != string(CauseWorkerError):
@@ -202,7 +202,7 @@ func (op *operation) explainWorkerError(f *registry.EventFinish) {
 		f.Detail += " (set enable_p2p on the source too, and restart it)"
 	case source.CacheFailed:
 		f.Detail += " (it caches nothing; see kvctrld status)"
-	case source.Plugin: // Its errors name their cause.
+	case source.HasSupportedPlugin(): // Its errors name their cause.
 	case c.Kind == registry.CommandCompress && source.Stores:
 		f.Detail += " (LMCache compresses only in local_cpu, and only if no chunk of the prompt is compressed yet)"
 	case c.Kind == registry.CommandDecompress && source.Stores:

@@ -27,7 +27,6 @@ type rank struct {
 	*worker
 	engine  *engine
 	id      int64
-	clears  bool  // its plugin can clear a prompt and a disk
 	fences  bool  // its plugin checks fences, and spares the pins of other prompts
 	term    int64 // the highest that it has accepted, which it never forgets, because no test replaces its cluster
 	started time.Time
@@ -197,17 +196,15 @@ func (r *rank) execute(req *request) (keys []registry.Key, err error) {
 	keysOf := r.engine.fleet.keys
 	switch m := req.msg.(type) {
 	case *lmcache.ClearWorkerMsg:
-		if m.Location == cpu || r.clears {
+		if m.Location == cpu || r.engine.plugin {
 			keys = r.clear(req, m.Location, slices.Sorted(maps.Keys(r.chunks[m.Location])))
 		}
 	case *lmcache.PinWorkerMsg:
 		switch pin := pluginwire.ParsePin(m.Location); {
 		case !pin.Clear:
 			keys = r.pin(req.pinName, pin, keysOf(m.Tokens))
-		case r.clears:
-			keys = r.clear(req, pin.Location, keysOf(m.Tokens))
 		case r.engine.plugin:
-			return nil, errors.New("the pin has the option 'clear'")
+			keys = r.clear(req, pin.Location, keysOf(m.Tokens))
 		}
 	case *lmcache.CompressWorkerMsg:
 		return r.convert(req, keysOf(*m.Tokens), true)

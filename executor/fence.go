@@ -17,7 +17,7 @@ const noTerm = 0
 
 // fenceOf returns the fence of a request to a worker. An unmodified engine gets none, and so only LMCache's fields.
 func fenceOf(w registry.WorkerInfo, term int64) lmcache.Fence {
-	if !w.Plugin {
+	if !w.HasSupportedPlugin() {
 		return lmcache.Fence{}
 	}
 	return lmcache.Fence{Instance: w.Instance, Worker: w.Worker, Term: term}

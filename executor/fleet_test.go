@@ -256,7 +256,7 @@ func (e *engine) restartAt(others []*rank) {
 			port = others[id].port
 		}
 		r := &rank{
-			worker: &worker{port: port}, engine: e, id: int64(id), clears: e.protocol >= pluginwire.Clears,
+			worker: &worker{port: port}, engine: e, id: int64(id),
 			chunks: map[string]map[registry.Key]*chunk{cpu: {}, disk: {}}, skipped: map[string]int64{},
 			peers: map[*rank]bool{}, started: time.Now(), fences: e.protocol >= pluginwire.Fences,
 		}

@@ -98,7 +98,7 @@ func (m *move) compressedInstance() string {
 		if m.mayBeCompressedOn(t.source) {
 			return t.source.Instance
 		}
-		if !t.partner.Plugin && m.mayBeCompressedOn(t.partner) {
+		if !t.partner.HasSupportedPlugin() && m.mayBeCompressedOn(t.partner) {
 			return t.partner.Instance
 		}
 	}

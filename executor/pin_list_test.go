@@ -38,8 +38,12 @@ func (l pinLister) pins(t *testing.T, isUpgraded bool) ([]Pin, error) {
 	reg := registry.New(registry.Options{Shards: 1})
 	reg.RaiseLevel(registry.NewestLevel)
 	for rank := range int64(2) {
+		protocol := int64(pluginwire.Current)
+		if rank == 1 && !isUpgraded {
+			protocol = pluginwire.OldestSupported - 1
+		}
 		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a", Worker: rank}, IP: "10.0.0.1",
-			Port: rank + 1, Plugin: true, ReleasesPins: true, SeparatesScopes: rank == 0 || isUpgraded})
+			Port: rank + 1, Plugin: true, PluginProtocol: protocol})
 	}
 	e, err := New(Options{Log: struct{ Log }{}, Registry: func() *registry.Registry { return reg }, Dialer: l,
 		Now: time.Now})
@@ -113,7 +117,7 @@ func TestPins_FailsUnlessEveryRankLists(t *testing.T) {
 		response   lmcache.Message // of rank 1
 		code, text string
 	}{
-		{name: "older plugin", older: true, code: "plugin_required", text: "version 0.12"},
+		{name: "older plugin", older: true, code: "plugin_required", text: "version 0.15"},
 		{name: "hung", code: "timeout", text: `"a"/1 did not respond`},
 		{name: "error", response: &lmcache.ErrorMsg{Error: "broken"}, code: "worker_error", text: "broken"},
 		{name: "no list", response: &lmcache.PinWorkerRetMsg{}, code: "bad_answer", text: "missing"},

@@ -56,7 +56,7 @@ const (
 func (op *operation) pinOwnerOn(w registry.WorkerInfo) pinOwner {
 	stream := streamOf(w, op.command.Source.Location)
 	held := op.chunks.keys[:op.prefixChunks(stream)]
-	if w.Plugin || len(held) == 0 || !op.anyMarked(stream, registry.MarkPinned, held[:1]) {
+	if w.HasSupportedPlugin() || len(held) == 0 || !op.anyMarked(stream, registry.MarkPinned, held[:1]) {
 		return nobody
 	}
 	var pinned []registry.Key

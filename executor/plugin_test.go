@@ -3,31 +3,69 @@ package executor
 import (
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // registryWithPlugins returns a registry with engines of two ranks, which are named after their plugins. On "mixed",
-// only the first rank has the current one.
-func registryWithPlugins(level int) *registry.Registry {
+// only the first rank has one.
+func registryWithPlugins() *registry.Registry {
 	reg := registry.New(registry.Options{Shards: 1})
-	reg.RaiseLevel(level)
-	for i, name := range []string{"none", "older", "current", "mixed"} {
-		for rank := range int64(2) {
-			port := int64(1000+10*i) + rank
-			isFirstOfMixed := name == "mixed" && rank == 0
-			isCurrent := name == "current" || isFirstOfMixed
+	reg.RaiseLevel(registry.NewestLevel)
+	const previous, current = pluginwire.OldestSupported, pluginwire.Current
+	port := int64(1000)
+	for name, protocols := range map[string][]int64{
+		"none": {0, 0}, "older": {1, previous - 1}, "previous": {previous, previous}, "current": {current, current},
+		"mixed": {current, 0},
+	} {
+		for rank, protocol := range protocols {
+			port++
 			reg.Register(registry.Registration{
-				WorkerRef: workerRef(name, rank), IP: "127.0.0.1", Port: port,
+				WorkerRef: workerRef(name, int64(rank)), IP: "127.0.0.1", Port: port,
 				PeerInitURL: new(fmt.Sprint("127.0.0.1:", 1000+port)),
-				Plugin:      isCurrent || name == "older", ReleasesPins: isCurrent,
+				Plugin:      protocol > 0, ReleasesPins: protocol >= pluginwire.ReleasesPins, PluginProtocol: protocol,
 			})
 		}
 	}
 	return reg
+}
+
+// Each command is refused, sent and warned about in one way below the threshold, and in another from it on.
+func TestPlan_PluginsHaveOneThreshold(t *testing.T) {
+	reg := registryWithPlugins()
+	treatment := func(name string, isRequired bool) (lines []string) {
+		expiring, unpin := pinOf(name, oneChunk), pinOf(name, oneChunk)
+		expiring.TTL, unpin.Kind = time.Minute, registry.CommandUnpin
+		for _, c := range []Command{
+			clearOf(name), onDisk(clearOf(name)), clearPromptOf(name, oneChunk),
+			pinOf(name, oneChunk), expiring, unpin, {Kind: registry.CommandUnpin, Source: cpuOf(name), All: true},
+			compressOf(name, oneChunk), decompressOf(name, oneChunk),
+			moveOf(name, "mixed", oneChunk), moveOf("mixed", name, oneChunk), onDisk(moveOf(name, name, oneChunk)),
+		} {
+			c.requiresPlugin = isRequired
+			tasks, err := plan(reg, &c)
+			op := &operation{executor: &Executor{}, command: &c, tasks: tasks}
+			isFenced := err == nil && fenceOf(tasks[0].source, 1).Term != noTerm
+			line := fmt.Sprint(c.Kind, err, isFenced, op.mayHarmRequests(), c.CaveatsIn(reg))
+			lines = append(lines, strings.ReplaceAll(line, strconv.Quote(name), "NAME"))
+		}
+		return lines
+	}
+	for name, like := range map[string]string{"older": "none", "previous": "current"} {
+		for _, isRequired := range []bool{false, true} {
+			want := treatment(like, isRequired)
+			for i, got := range treatment(name, isRequired) {
+				if got != want[i] {
+					t.Errorf("%s: got %q, want %q", name, got, want[i])
+				}
+			}
+		}
+	}
 }
 
 func TestPlan_PluginRequired(t *testing.T) {
@@ -35,36 +73,29 @@ func TestPlan_PluginRequired(t *testing.T) {
 		kind         registry.CommandKind
 		source, dest string
 		ttl          time.Duration
-		level        int
 		// Whether the command is refused with the setting, and even without it.
 		withSetting, always bool
 	}{
 		{kind: registry.CommandClear, source: "none", withSetting: true},
 		{kind: registry.CommandClear, source: "mixed", withSetting: true},
-		{kind: registry.CommandClear, source: "older"},
-		{kind: registry.CommandClear, source: "current", level: registry.Level8, withSetting: true},
+		{kind: registry.CommandClear, source: "current"},
 		{kind: registry.CommandCompress, source: "none", withSetting: true},
-		{kind: registry.CommandCompress, source: "older"},
+		{kind: registry.CommandCompress, source: "current"},
 		{kind: registry.CommandDecompress, source: "none"},
 		{kind: registry.CommandMove, source: "none", dest: "current", withSetting: true},
 		{kind: registry.CommandMove, source: "current", dest: "none", withSetting: true},
-		{kind: registry.CommandMove, source: "older", dest: "current"},
+		{kind: registry.CommandMove, source: "previous", dest: "current"},
 		{kind: registry.CommandPin, source: "none"},
 		{kind: registry.CommandPin, source: "none", ttl: time.Minute, always: true},
-		{kind: registry.CommandPin, source: "older", ttl: time.Minute, always: true},
 		{kind: registry.CommandPin, source: "mixed", ttl: time.Minute, always: true},
-		{kind: registry.CommandPin, source: "current", ttl: time.Minute, level: registry.Level9, always: true},
 		{kind: registry.CommandPin, source: "current", ttl: time.Minute},
-		{kind: registry.CommandUnpin, source: "older", always: true},
+		{kind: registry.CommandUnpin, source: "none", always: true},
 		{kind: registry.CommandUnpin, source: "current"},
 	} {
-		if tt.level == 0 {
-			tt.level = registry.NewestLevel
-		}
 		for _, setting := range []bool{false, true} {
 			c := Command{Kind: tt.kind, Source: cpuOf(tt.source), Dest: cpuOf(tt.dest), TTL: tt.ttl,
 				requiresPlugin: setting}
-			_, err := plan(registryWithPlugins(tt.level), &c)
+			_, err := plan(registryWithPlugins(), &c)
 			refusal, isRefused := errors.AsType[*PlanError](err)
 			isBarredBySetting := setting && tt.withSetting
 			want := tt.always || isBarredBySetting
@@ -79,10 +110,10 @@ func TestPlan_PluginRequired(t *testing.T) {
 
 // Only the plugin moves a prompt from an engine's disk to its own CPU cache.
 func TestPlan_MoveWithinAnInstance(t *testing.T) {
-	for instance, wantRefusal := range map[string]bool{"none": true, "mixed": true, "older": false, "current": false} {
+	for instance, wantRefusal := range map[string]bool{"none": true, "mixed": true, "current": false} {
 		c := moveOf(instance, instance, 4)
 		c.Source.Location = disk
-		if _, err := plan(registryWithPlugins(registry.NewestLevel), &c); (err != nil) != wantRefusal {
+		if _, err := plan(registryWithPlugins(), &c); (err != nil) != wantRefusal {
 			t.Errorf("%s: got %v, want a refusal: %t", instance, err, wantRefusal)
 		}
 	}
@@ -90,20 +121,18 @@ func TestPlan_MoveWithinAnInstance(t *testing.T) {
 
 // The first warning of a command is its worst effect on those engines.
 func TestCaveats_WorstFirst(t *testing.T) {
-	reg := registryWithPlugins(registry.NewestLevel)
+	reg := registryWithPlugins()
 	for _, tt := range []struct {
 		kind         registry.CommandKind
 		source, want string
 	}{
 		{registry.CommandMove, "none", "corrupts later answers"},
-		{registry.CommandMove, "older", ""},
+		{registry.CommandMove, "previous", ""},
 		{registry.CommandClear, "none", "corrupts later answers"},
-		{registry.CommandClear, "older", "Upgrade"},
 		{registry.CommandClear, "current", ""},
-		{registry.CommandCompress, "older", "destroys the values of an FP8 cache"},
 		{registry.CommandCompress, "none", "destroys the values of an FP8 cache"},
 		{registry.CommandCompress, "current", "lossy"},
-		{registry.CommandPin, "older", "hangs"},
+		{registry.CommandPin, "none", "hangs"},
 		{registry.CommandPin, "current", ""},
 	} {
 		got := Command{Kind: tt.kind, Source: cpuOf(tt.source), Dest: cpuOf("current")}.CaveatsIn(reg)

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -21,7 +22,8 @@ func addScopedEngines(reg *registry.Registry) {
 			reg.Register(registry.Registration{
 				WorkerRef: workerRef(name, rank), IP: "127.0.0.1", Port: port,
 				PeerInitURL: new(fmt.Sprint("127.0.0.1:", 1000+port)),
-				Plugin:      true, ReleasesPins: true, SeparatesScopes: name != "heard once" || rank == 0,
+				Plugin:      true, PluginProtocol: pluginwire.Current,
+				SeparatesScopes: name != "heard once" || rank == 0,
 			})
 		}
 	}
@@ -46,27 +48,22 @@ func TestScope_ChoosesTheTokens(t *testing.T) {
 	tenant.Apply(masked)
 	for _, tt := range []struct {
 		command Command
-		level   int
 		want    []int64 // nil for a refusal
 	}{
-		{pinOf("scoped", length), registry.Level11, masked},
-		{pinOf("scoped", 3), registry.Level11, masked[:3]},
-		{pinOf("current", length), registry.Level11, plain},
-		{pinOf("none", length), registry.Level11, plain},
-		{pinOf("heard once", length), registry.Level11, nil},
-		{moveOf("scoped", "scoped too", length), registry.Level11, masked},
-		{moveOf("none", "current", length), registry.Level11, plain},
-		{moveOf("scoped", "current", length), registry.Level11, nil},
-		{moveOf("none", "scoped", length), registry.Level11, nil},
-		{pinOf("scoped", length), registry.Level10, nil},
-		{pinOf("none", length), registry.Level10, plain},
-		{moveOf("none", "scoped", length), registry.Level10, nil},
-		{pinOf("none", length), registry.Level8, nil},
+		{pinOf("scoped", length), masked},
+		{pinOf("scoped", 3), masked[:3]},
+		{pinOf("older", length), plain},
+		{pinOf("none", length), plain},
+		{pinOf("heard once", length), nil},
+		{moveOf("scoped", "scoped too", length), masked},
+		{moveOf("none", "older", length), plain},
+		{moveOf("scoped", "older", length), nil},
+		{moveOf("none", "scoped", length), nil},
 	} {
-		reg := registryWithPlugins(tt.level)
+		reg := registryWithPlugins()
 		addScopedEngines(reg)
 		c := tt.command
-		name := fmt.Sprintf("%s of %s to %q at level %d", c.Kind, c.Source.Instance, c.Dest.Instance, tt.level)
+		name := fmt.Sprintf("%s of %s to %q", c.Kind, c.Source.Instance, c.Dest.Instance)
 		if err := accept(reg, c).Plan(); err != nil {
 			t.Errorf("%s: got %v without a scope", name, err)
 		}
@@ -86,11 +83,11 @@ func TestScope_ChoosesTheTokens(t *testing.T) {
 
 // An engine that registered before the level rose must not get the plain tokens, which name another prompt there.
 func TestScope_RefusesAnEngineThatHoldsTheMaskedPrompt(t *testing.T) {
-	reg := registryWithPlugins(registry.Level11)
-	c := pinOf("current", chunkSize)
+	reg := registryWithPlugins()
+	c := pinOf("older", chunkSize)
 	c.Scope = tenant
 	key := keyOf(int64(tenant[0]), int64(tenant[chunkSize-1]), chunkSize)
-	stream := registry.StreamRef{WorkerRef: workerRef("current", 0), Location: cpu}
+	stream := registry.StreamRef{WorkerRef: workerRef("older", 0), Location: cpu}
 	reg.ApplyOps(registry.Ops{Stream: stream, Keys: []registry.Key{key}})
 	if err := accept(reg, c).Plan(); !isPluginRequired(err) {
 		t.Errorf("got %v, want plugin_required", err)
@@ -98,8 +95,8 @@ func TestScope_RefusesAnEngineThatHoldsTheMaskedPrompt(t *testing.T) {
 }
 
 func TestScope_RefusesAnEngineWhosePluginChangedWhileTheCommandWaited(t *testing.T) {
-	for instance, separatesAfterRestart := range map[string]bool{"scoped": false, "current": true} {
-		reg := registryWithPlugins(registry.Level11)
+	for instance, separatesAfterRestart := range map[string]bool{"scoped": false, "older": true} {
+		reg := registryWithPlugins()
 		addScopedEngines(reg)
 		c := pinOf(instance, 8)
 		c.Scope = tenant

@@ -268,7 +268,7 @@ func (o *oracle) checkCleared(c *simCommand, req *request) {
 	if !c.clearsWithPlugin() || c.event.State != registry.EventDone {
 		return
 	}
-	o.check(req.rank.clears, "truth", "%s is done, although the engine cannot do that", c)
+	o.check(req.rank.engine.plugin, "truth", "%s is done, although the engine cannot do that", c)
 	o.cover(c.clearsPrompt() && req.tokens > 0 && c.warns("they are pinned"), "a cleared prompt is still listed")
 }
 

@@ -406,12 +406,11 @@ func (s *simulation) injectFault(r *rand.Rand) {
 	}
 }
 
-// choosePlugin sometimes gives an engine's next process an older plugin, which clears only the whole CPU cache, and
-// checks no fences.
+// choosePlugin sometimes gives an engine's next process the previous release's plugin, which checks no fences.
 func (s *simulation) choosePlugin(e *engine) {
 	e.protocol = protocolOf(e.name)
 	if e.plugin && s.oneIn(3, "plugin", e.name) {
-		e.protocol = pluginwire.RepairsCopies
+		e.protocol = pluginwire.OldestSupported
 		s.logf("%s gets an older plugin", e.name)
 	}
 }

@@ -17,7 +17,7 @@ const reasonOldEngine = "deleting it would hang an engine before LMCache 0.3.10"
 // cache nor does full syncs. It returns false until the worker has reported that cache.
 func isOld(w registry.WorkerInfo) bool {
 	l := locationOf(w, cpuBackend)
-	return l.Location != "" && !l.Numbered && w.SyncState != registry.SyncCompleted && !w.Plugin
+	return l.Location != "" && !l.Numbered && w.SyncState != registry.SyncCompleted && !w.HasSupportedPlugin()
 }
 
 func (t task) involvesOldEngine() bool { return isOld(t.source) || isOld(t.partner) }

@@ -32,8 +32,8 @@ func (op *operation) mayHarmRequests() bool {
 	c := op.command
 	doesNothing := c.Kind == registry.CommandClear && c.Source.Location != cpuBackend
 	isHarmful := c.Kind == registry.CommandCompress || c.deletes() && !doesNothing
-	isUnmodified := func(t task) bool { return !t.source.Plugin }
-	return isHarmful && !op.executor.opts.UnsafeCommands && slices.ContainsFunc(op.tasks, isUnmodified)
+	lacksPlugin := func(t task) bool { return isUnmodified(t.source) }
+	return isHarmful && !op.executor.opts.UnsafeCommands && slices.ContainsFunc(op.tasks, lacksPlugin)
 }
 
 // latestStore returns when the source last stored a chunk, if it had done so for servingTime. Otherwise it returns the

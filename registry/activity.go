@@ -58,7 +58,7 @@ func (r *Registry) countMovedAdmissions(st *stream, o Ops) (n int64) {
 	return n
 }
 
-// StoreStreak returns a worker's latest streak. It is a hint, which is kept only for workers without the engine plugin.
+// StoreStreak returns a worker's latest streak. It is a hint, which is kept only for unmodified workers.
 func (r *Registry) StoreStreak(ref WorkerRef) StoreStreak {
 	r.mu.RLock()
 	defer r.mu.RUnlock()

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
 // This file describes the fleet, in copies that callers may keep.
@@ -33,12 +35,11 @@ type WorkerInfo struct {
 	// Unverified is true if the worker was restored from a backup and has not contacted this cluster
 	// since. Nothing may be sent to its addresses.
 	Unverified bool
-	// Plugin is true if the worker runs the engine plugin, which repairs moves and compression.
+	// Plugin is true if the worker runs any version of the engine plugin. Commands depend on HasSupportedPlugin.
 	Plugin bool
 	// ReleasesPins is true if its plugin can end a pin, after a TTL or on request.
 	ReleasesPins bool
-	// SeparatesScopes is true if its plugin gives each tenant, adapter and set of tags its own keys. Such a plugin can
-	// also list its pins and release them all.
+	// SeparatesScopes is true if its plugin gives each tenant, adapter and set of tags its own keys.
 	SeparatesScopes bool
 	// PluginProtocol is the protocol version of its plugin. It is 0 without a plugin, and until the worker has
 	// registered or sent a heartbeat at Level12.
@@ -57,6 +58,9 @@ type WorkerInfo struct {
 	// AsksForPeers and CacheFailed are local hints; see RecordP2PLookup and SetCacheFailed.
 	AsksForPeers, CacheFailed bool
 }
+
+// HasSupportedPlugin reports whether commands may rely on the worker's plugin. Any other worker counts as unmodified.
+func (w WorkerInfo) HasSupportedPlugin() bool { return w.PluginProtocol >= pluginwire.OldestSupported }
 
 // Address returns host:port of the worker's command socket.
 func (w WorkerInfo) Address() string { return addressOf(w.IP, w.Port) }

@@ -5,6 +5,7 @@ import (
 	"math/bits"
 	"sync/atomic"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
@@ -91,7 +92,7 @@ func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 	before := st.Holder.Count()
 	admitted := r.applyRun(st, o)
 	st.observeSize(o, before, marked)
-	if !w.Plugin {
+	if w.PluginProtocol < pluginwire.OldestSupported {
 		r.observeStores(st, o, marked)
 	}
 	if st.Sync != nil {

@@ -43,7 +43,7 @@ func TestPins_AreListedAndReleasedWithoutTokens(t *testing.T) {
 	if len(list.Pins) != 3 || list.Pins[0].ExpiresIn == nil || *list.Pins[0].ExpiresIn < 3000 {
 		t.Fatalf("got %+v, want three pins, of which the first expires in an hour", list)
 	}
-	older := engine(t, leader, simworker.Options{Instance: "older", Plugin: pluginwire.ReleasesPins})
+	older := engine(t, leader, simworker.Options{Instance: "older", Plugin: pluginwire.OldestSupported - 1})
 	c.Converge()
 	_, out, _ := runCLI(t, addr, "pins", "a")
 	for _, want := range []string{"a LocalCPUBackend 0,1 512 2", " hour", "a LocalCPUBackend 1 256 never one-rank",

@@ -27,8 +27,8 @@ func TestPins_EndWithThePlugin(t *testing.T) {
 	leader, followers := c.Roles()
 	addr := followers[0].URL("")
 	const capacity = 8
-	a := engine(t, leader, simworker.Options{Instance: "a", Capacity: capacity, Plugin: pluginwire.ReleasesPins})
-	older := engine(t, leader, simworker.Options{Instance: "older", Plugin: pluginwire.Repairs})
+	a := engine(t, leader, simworker.Options{Instance: "a", Capacity: capacity, Plugin: pluginwire.OldestSupported})
+	older := engine(t, leader, simworker.Options{Instance: "older", Plugin: pluginwire.OldestSupported - 1})
 	unmodified := engine(t, leader, simworker.Options{Instance: "unmodified"})
 	c.Converge()
 
@@ -69,14 +69,14 @@ func TestPins_EndWithThePlugin(t *testing.T) {
 		c.mustPost(followers[0], http.StatusUnprocessableEntity, "/pin", body)
 	}
 	wantCLI(t, addr, 1, []string{"409 plugin_required"}, "clear", "unmodified", "--event-id", "refused")
+	wantCLI(t, addr, 1, []string{"409 plugin_required"}, "clear", "older")
 	wantCLI(t, addr, 1, nil, "events", "refused")
 	if got := slices.Concat(older.Received(), unmodified.Received()); len(got) > 0 {
 		t.Errorf("refused commands were sent: %v", got)
 	}
-	wantCLI(t, addr, 0, []string{"cleared"}, "clear", "older")
 
 	for _, command := range []string{"instances", "workers"} {
-		wantCLI(t, addr, 0, []string{"PLUGIN", " outdated (0.11)", " outdated (0.10)"}, command)
+		wantCLI(t, addr, 0, []string{"PLUGIN", " outdated "}, command)
 	}
 	metrics := text(t, followers[0], "/metrics")
 	for _, want := range []string{`{instance_id="older"} 1`, `{instance_id="unmodified"} 0`} {

@@ -121,13 +121,13 @@ func checkPromptActions(t *testing.T, p *browser.Page, r *Replica, name string) 
 
 	// Engines with the plugin pay no lasting cost, and only those with the same ranks are destinations.
 	actions := call("actions/engine.js", `enginePromptActions([], {instance_id: "a"}, [1, 1, 2].map((ranks, i) =>
-		({instance_id: "abc"[i], workers: Array(ranks).fill({plugin: true})})))`)
-	p.Expect(actions+`.then(all => all.slice(1).some(a => /crash|restart/.test(a.describe({to: "b"}))))`, "false")
-	p.Expect(actions+`.then(all => all[1].fields[0].options.join())`, "b")
+		({instance_id: "abc"[i], workers: Array(ranks).fill({plugin_protocol: 99})})))`)
+	p.Expect(actions+`.then(all => all.slice(2).some(a => /crash|restart/.test(a.describe({to: "b"}))))`, "false")
+	p.Expect(actions+`.then(all => all[2].fields[0].options.join())`, "b")
 
 	// With the current plugin, a pin can expire and be released.
 	actions = call("actions/engine.js",
-		`enginePromptActions([], {instance_id: "a"}, [{instance_id: "a", workers: [{releases_pins: true}]}])`)
+		`enginePromptActions([], {instance_id: "a"}, [{instance_id: "a", workers: [{plugin_protocol: 99}]}])`)
 	p.Expect(actions+`.then(([pin, unpin]) => pin.request({ttl: "600"}).body.ttl_seconds + unpin.request().path)`,
 		"600/unpin")
 }
@@ -211,7 +211,7 @@ func TestPage_EngineClears(t *testing.T) {
 	alices := tokenSequence(0, 512)
 	promptscope.Of("alice", nil).Apply(alices)
 	a := engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.Current})
-	older := engine(t, r, simworker.Options{Instance: "older", Plugin: pluginwire.RepairsCopies})
+	older := engine(t, r, simworker.Options{Instance: "older", Plugin: pluginwire.OldestSupported - 1})
 	for _, location := range []string{simworker.LocalCPU, simworker.LocalDisk} {
 		a.StoreKeys(location, slices.Concat(a.Chunks(shared), a.Chunks(alices)))
 		older.StoreKeys(location, older.Chunks(alices))
@@ -234,7 +234,7 @@ func TestPage_EngineClears(t *testing.T) {
 	confirmAction(p, "Cleared 512 tokens")
 	wantHolds(t, a, simworker.LocalDisk, shared)
 
-	// The plugin of 0.13 can do neither.
+	// A plugin before 0.15 is offered neither.
 	chooseAction(p, "older", "Pin")
 	p.Expect(`texts("dialog option").includes("Clear")`, "false")
 	p.Click("dialog button", "Cancel")
@@ -271,8 +271,8 @@ func TestPage_DialogClosesWithItsView(t *testing.T) {
 	confirmAction(p, "worker 0: healthy")
 }
 
-// TestPage_PluginReleases shows the release of each engine's plugin, and says why an outdated one matters.
-func TestPage_PluginReleases(t *testing.T) {
+// TestPage_OutdatedPlugins shows which engines have an outdated plugin, and says why that matters.
+func TestPage_OutdatedPlugins(t *testing.T) {
 	t.Parallel()
 	b := browser.Start(t)
 	c := StartCluster(t, 1, ClusterOptions{})
@@ -280,22 +280,22 @@ func TestPage_PluginReleases(t *testing.T) {
 	r := c.Leader()
 	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.SeparatesScopes})
 	engine(t, r, simworker.Options{Instance: "b", Plugin: pluginwire.Fences})
-	engine(t, r, simworker.Options{Instance: "mixed", Plugin: pluginwire.ReadsPeers})
+	engine(t, r, simworker.Options{Instance: "mixed", Plugin: pluginwire.OldestSupported})
 	engine(t, r, simworker.Options{Instance: "mixed", Rank: 1, Plugin: pluginwire.Fences})
 	engine(t, r, simworker.Options{Instance: "newer", Plugin: pluginwire.Current + 1})
 	engine(t, r, simworker.Options{Instance: "unmodified"})
 
 	p := b.Open(r.URL("/#/engines"), 1440, 900)
-	awaitRow(p, `^a .* none outdated \(0.12\)`)
-	awaitRow(p, "^b .* none 0.16")
-	awaitRow(p, `^mixed .* none 0.16, outdated \(0.15\)`)
-	awaitRow(p, "^newer .* none newer than "+pluginwire.Release(pluginwire.Current))
+	awaitRow(p, "^a .* none outdated")
+	awaitRow(p, "^b .* none yes")
+	awaitRow(p, "^mixed .* none outdated, yes")
+	awaitRow(p, "^newer .* none yes")
 	awaitRow(p, "^unmodified .* none no")
 	checkLayout(p)
-	p.Fill("[type=search]", "0.15")
+	p.Fill("[type=search]", "outdated")
 	p.Await(`texts("tbody td:first-child a").includes("mixed") && !text("tbody").includes("unmodified")`)
 	visit(p, "engines/mixed")
-	awaitText(p, ".action-bar", "Plugin: 0.16, outdated (0.15)")
+	awaitText(p, ".action-bar", "Plugin: outdated, yes")
 	visit(p, "engines/a")
 	awaitText(p, "main", "cache hits can give wrong answers")
 }

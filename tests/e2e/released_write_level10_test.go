@@ -13,7 +13,7 @@ import (
 func (c *Cluster) writeLevel10(instance string, firstToken int64) {
 	c.t.Helper()
 	prompt := tokenSequence(firstToken, 512)
-	c.startWorkerWith(prompt, simworker.Options{Instance: instance, Plugin: pluginwire.ReleasesPins})
+	c.startWorkerWith(prompt, simworker.Options{Instance: instance, Plugin: pluginwire.Current})
 	pin := map[string]any{"instance_id": instance, "location": rareLocation, "tokens": prompt, "ttl_seconds": 3600}
 	c.mustPost(c.replicas[1], http.StatusOK, "/pin", pin)
 	delete(pin, "ttl_seconds")

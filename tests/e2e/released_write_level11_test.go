@@ -12,7 +12,7 @@ import (
 func (c *Cluster) writeLevel11(instance string, firstToken int64) {
 	c.t.Helper()
 	prompt, destination := tokenSequence(firstToken, 512), instance+"-destination"
-	opts := simworker.Options{Instance: instance, Plugin: pluginwire.SeparatesScopes, Peers: &simworker.Peers{}}
+	opts := simworker.Options{Instance: instance, Plugin: pluginwire.Current, Peers: &simworker.Peers{}}
 	c.startWorkerWith(prompt, opts)
 	opts.Instance = destination
 	c.startWorkerWith(tokenSequence(firstToken+1000, 512), opts)

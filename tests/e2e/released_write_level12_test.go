@@ -6,9 +6,9 @@ import (
 )
 
 // writeLevel12 adds to a release's data what format level 12 introduced: the protocol version of a worker's plugin. The
-// workers of the earlier levels add the outdated versions.
+// worker of writeLevel9 adds an outdated version.
 func (c *Cluster) writeLevel12(instance string, firstToken int64) {
 	c.t.Helper()
-	opts := simworker.Options{Instance: instance, Plugin: pluginwire.RepairsCopies}
+	opts := simworker.Options{Instance: instance, Plugin: pluginwire.Current}
 	c.startWorkerWith(tokenSequence(firstToken, 512), opts)
 }

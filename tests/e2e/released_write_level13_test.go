@@ -22,7 +22,7 @@ import (
 func (w *rareWorker) registerRepeatedly(instance string) {
 	w.t.Helper()
 	registration := &lmcache.RegisterMsg{InstanceID: instance, IP: loopback, Port: int64(FreePorts(w.t, 1)),
-		Plugin: pluginwire.RepairsCopies, RegistrationID: 1<<62 + 13}
+		Plugin: pluginwire.Current, RegistrationID: 1<<62 + 13}
 	w.request(w.ask, registration)
 	w.request(w.ask, registration)
 }

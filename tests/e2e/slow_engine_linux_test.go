@@ -12,6 +12,7 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/testutil"
@@ -41,9 +42,9 @@ func startSlowEngines(t *testing.T, at *Replica, transfers []time.Duration, isMi
 	var sockets []*zmq.Socket
 	for i, transfer := range transfers {
 		socket, port := bindREP(t)
-		url, plugin := addr(port), int64(1)
+		url, plugin := addr(port), int64(pluginwire.Current)
 		if isMixed {
-			plugin = int64(i % 2)
+			plugin *= int64(i % 2)
 		}
 		worker := engine(t, at, simworker.Options{Instance: fmt.Sprint("engine-", i), Port: port, Deaf: true,
 			PeerInitURL: &url, Plugin: plugin, HeartbeatEvery: 2 * time.Second})

@@ -70,7 +70,7 @@ func filledCache(reg *registry.Registry, w registry.WorkerInfo) problem.Finding 
 	if !w.Plugin {
 		moved = reg.LostToMoves(cpu)
 	}
-	if !w.ReleasesPins {
+	if !w.HasSupportedPlugin() {
 		pinned = reg.LostToPins(cpu)
 	}
 	if moved+pinned == 0 {

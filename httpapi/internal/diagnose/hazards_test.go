@@ -34,7 +34,7 @@ func TestReportHazards(t *testing.T) {
 		{name: "many pins", kind: registry.MarkPinned, stored: 80, marked: 48, want: "filled_by_pins notice"},
 		{name: "many pins in a full cache", kind: registry.MarkPinned, stored: 80, marked: 48, evicts: true,
 			want: "filled_by_pins problem"},
-		{name: "many pins, with a plugin that cannot release them", kind: registry.MarkPinned, stored: 80, marked: 48,
+		{name: "many pins, with a plugin before 0.15", kind: registry.MarkPinned, stored: 80, marked: 48,
 			evicts: true, plugin: true, want: "filled_by_pins problem"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

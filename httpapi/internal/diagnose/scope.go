@@ -63,8 +63,8 @@ func (x *explainer) checkIgnoredScope(found *promptkeys.Finding) {
 		}
 	}
 	if len(names) > 0 {
-		x.Reasons.Add("scope_ignored", "Install version 0.12 or later of the engine plugin kvctrl-lmcache, and "+
-			"restart the engine. The cluster recognizes it from format level 11.",
+		x.Reasons.Add("scope_ignored", "Install version 0.15 or later of the engine plugin kvctrl-lmcache, and "+
+			"restart the engine.",
 			"the chunks at %s may be those of another tenant or adapter, because such an engine is not known to "+
 				"keep them apart", replica.List(names))
 	}

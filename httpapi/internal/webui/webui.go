@@ -63,22 +63,12 @@ func modules() map[string]string {
 		"preact":                    read("third_party/preact/preact.module.js"),
 		"preact/hooks":              read("third_party/preact/hooks.module.js"),
 		"generated/skip-reasons.js": "export const skipReasons = " + literal(skipreason.Explanations) + ";",
-		"generated/plugin.js":       pluginModule(),
+		"generated/plugin.js":       fmt.Sprintf("export const oldestSupported = %d;", pluginwire.OldestSupported),
 	}
 	for _, name := range glob("*/*.js") {
 		sources[name] = read(name)
 	}
 	return sources
-}
-
-// pluginModule returns the module that tells the UI what the engine plugin's protocol versions mean.
-func pluginModule() string {
-	releases := map[string]string{}
-	for protocol := int64(1); protocol <= pluginwire.Current; protocol++ {
-		releases[strconv.FormatInt(protocol, 10)] = pluginwire.Release(protocol)
-	}
-	return fmt.Sprintf("export const releases = %s;\nexport const protocols = {clears: %d, current: %d};",
-		literal(releases), pluginwire.Clears, pluginwire.Current)
 }
 
 // literal returns a map as a JavaScript literal that is safe inside a script element.

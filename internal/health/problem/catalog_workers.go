@@ -96,14 +96,8 @@ var (
 	PluginOutdated = Workers.define(Type{
 		Code: "plugin_outdated", Severity: Urgent,
 		NoticeIf: "`require-engine-plugin` is not set",
-		Cause:    "An engine or one of its ranks runs an outdated [plugin](engine-plugin.md). Commands still work",
+		Cause:    "An engine or one of its ranks runs an outdated [plugin](engine-plugin.md)",
 		Remedy:   pluginwire.OutdatedAdvice,
-	})
-	PluginUnknown = Workers.define(Type{
-		Code: "plugin_version_unknown", Severity: Notice, NormalTime: announcementTime,
-		Cause: "`require-engine-plugin` is set, but an engine has not announced its plugin's version, because it " +
-			"has sent no heartbeat since the cluster reached format level 12",
-		Remedy: "set lmcache_worker_heartbeat_time on the engine, upgrade kvctrl-lmcache if necessary, and restart it",
 	})
 	AsyncLoading = Workers.define(Type{
 		Code: "async_loading", Severity: Urgent,

@@ -19,7 +19,7 @@ const (
 	PageSize = 1000
 )
 
-// ListPins is the location field of a PinWorkerMsg that asks for a PinPage. It needs protocol version 3.
+// ListPins is the location field of a PinWorkerMsg that asks for a PinPage.
 type ListPins struct {
 	Location string
 	After    string // the Prompt of the last pin on the previous page, or ""

@@ -9,12 +9,9 @@ import (
 
 // The protocol versions that an engine announces in its registration and heartbeats. Each includes the earlier ones.
 const (
-	Repairs         = 1 // moves return their memory, and compressed chunks are misses
-	ReleasesPins    = 2 // the engine understands a Pin's TTL and Release
-	SeparatesScopes = 3 // keys depend on the request's scope, and the engine can list its pins and release them all
-	RepairsCopies   = 4 // chunks are copied whole between the GPU and the cache (LMCache issue 4463)
-	Clears          = 5 // the engine understands a Pin's Clear, and can clear its disk
-	ReadsPeers      = 6 // asynchronous loading is off, and the engine can share with peers and report a paused cache
+	ReleasesPins    = 2 // only shown in the API
+	SeparatesScopes = 3 // keys depend on the request's scope
+	OldestSupported = 6 // version 0.15; an engine with an older plugin gets only the commands of an unmodified one
 	Fences          = 7 // the engine checks an lmcache.Fence, and a move or a compression spares other prompts' pins
 
 	// Current is the version that the plugin of this release announces.
@@ -28,30 +25,16 @@ func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < Fences 
 const OutdatedAdvice = "upgrade kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. " +
 	"With a plugin older than 0.16, cache hits can give wrong answers, as after an update of the weights"
 
-// Release returns the release of the plugin that introduced a protocol version, or "" if the version is unknown or
-// newer than Current.
-func Release(protocol int64) string {
-	return map[int64]string{
-		Repairs:         "0.10",
-		ReleasesPins:    "0.11",
-		SeparatesScopes: "0.12",
-		RepairsCopies:   "0.13",
-		Clears:          "0.14",
-		ReadsPeers:      "0.15",
-		Fences:          "0.16",
-	}[protocol]
-}
-
 // Pin is the location field of a PinWorkerMsg. Each option is a suffix of the location, so an engine that does not
 // understand it finds no such location and pins nothing. It would ignore an additional field, and pin forever.
 type Pin struct {
 	Location string
 	TTL      time.Duration // 0 if the pin does not expire
 	Release  bool          // ends the prompt's pin instead
-	// ReleaseAll ends all pins in the location, or in all locations if it is empty. It needs protocol version 3.
+	// ReleaseAll ends all pins in the location, or in all locations if it is empty.
 	ReleaseAll bool
-	// Clear removes the prompt's unpinned chunks instead. It needs protocol version 5. A ClearWorkerMsg cannot do that,
-	// because LMCache ignores its tokens and empties the whole location.
+	// Clear removes the prompt's unpinned chunks instead. A ClearWorkerMsg cannot do that, because LMCache ignores its
+	// tokens and empties the whole location.
 	Clear bool
 }
 

@@ -25,12 +25,3 @@ func TestPin(t *testing.T) {
 		}
 	}
 }
-
-func TestRelease_NamesEveryProtocolVersion(t *testing.T) {
-	for protocol := int64(0); protocol <= Current+1; protocol++ {
-		isKnown := protocol > 0 && protocol <= Current
-		if got := Release(protocol); (got != "") != isKnown {
-			t.Errorf("Release(%d) = %q, want a release for exactly the versions 1 to %d", protocol, got, Current)
-		}
-	}
-}

@@ -67,7 +67,7 @@ func (w *Worker) execute(m lmcache.Message) lmcache.Message {
 		return &lmcache.HealthWorkerRetMsg{}
 	case *lmcache.ClearWorkerMsg:
 		var cleared []lmcache.Key
-		if m.Location == LocalCPU || m.Location == LocalDisk && w.opts.Plugin >= pluginwire.Clears {
+		if m.Location == LocalCPU || m.Location == LocalDisk && w.opts.Plugin >= pluginwire.OldestSupported {
 			cleared = w.store.clear(m.Location)
 		}
 		return &lmcache.ClearWorkerRetMsg{NumTokens: w.tokens(cleared)}

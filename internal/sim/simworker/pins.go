@@ -32,13 +32,11 @@ func (p pinSet) isActive() bool {
 func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 	pin := pluginwire.Pin{Location: m.Location}
 	limit := math.MaxInt
-	if w.opts.Plugin >= pluginwire.ReleasesPins {
+	if w.opts.Plugin >= pluginwire.OldestSupported {
 		pin = pluginwire.ParsePin(m.Location)
 		if w.opts.Capacity > 0 {
 			limit = w.opts.Capacity / 2
 		}
-	}
-	if w.opts.Plugin >= pluginwire.SeparatesScopes {
 		if request, ok := pluginwire.ParseListPins(m.Location); ok {
 			return w.listPins(request)
 		}
@@ -48,8 +46,6 @@ func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 	}
 	keys := w.Chunks(toTokenIDs(m.Tokens))
 	switch {
-	case pin.Clear && w.opts.Plugin < pluginwire.Clears:
-		return &lmcache.ErrorMsg{Error: "Worker error: the pin has the option 'clear'"}
 	case pin.Clear:
 		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.clearKeys(pin.Location, keys))}
 	case pin.Release:

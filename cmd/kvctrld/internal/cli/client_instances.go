@@ -31,7 +31,7 @@ func newInstances() *clientCommand {
 		})
 	c.Long = "Lists the engines and MP servers with their cache usage and health. A PATTERN selects instances by " +
 		"their ID, and may contain the wildcards * and ?.\n\n" +
-		"PLUGIN shows the release of each engine's plugin, kvctrl-lmcache.\n\n" +
+		"PLUGIN shows whether each engine has the current plugin, kvctrl-lmcache.\n\n" +
 		"L2 shows the usage of each of a server's own disks against its limit, or against its declared capacity if " +
 		"it has no limit. For shared storage, see kvctrld storage."
 	c.Aliases = []string{"engines", "servers"}
@@ -120,19 +120,15 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 
 // formatPlugin returns the table cell that describes a worker's engine plugin.
 func formatPlugin(hasPlugin bool, protocol int64, isOutdated bool) string {
-	release := pluginwire.Release(protocol)
-	if protocol > pluginwire.Current {
-		release = "newer than " + pluginwire.Release(pluginwire.Current)
-	}
 	switch {
 	case !hasPlugin:
 		return "no"
 	case protocol == 0:
 		return "version unknown"
 	case isOutdated:
-		return "outdated (" + release + ")"
+		return "outdated"
 	}
-	return release
+	return "yes"
 }
 
 // printClosedEnginePorts prints a line if the fleet has no engines, and none can connect to the preferred replica.

@@ -31,13 +31,13 @@ func TestFormatTierUsage_LabelsBackendsAndShowsSmallAmounts(t *testing.T) {
 	}
 }
 
-func TestFormatPlugin_NamesTheRelease(t *testing.T) {
+func TestFormatPlugin(t *testing.T) {
 	for protocol, want := range map[int64]string{
 		0:                          "version unknown",
-		pluginwire.SeparatesScopes: "outdated (0.12)",
-		pluginwire.ReadsPeers:      "outdated (0.15)",
-		pluginwire.Fences:          "0.16",
-		pluginwire.Current + 1:     "newer than " + pluginwire.Release(pluginwire.Current),
+		pluginwire.SeparatesScopes: "outdated",
+		pluginwire.OldestSupported: "outdated",
+		pluginwire.Fences:          "yes",
+		pluginwire.Current + 1:     "yes",
 	} {
 		if got := formatPlugin(true, protocol, pluginwire.IsOutdated(protocol)); got != want {
 			t.Errorf("protocol %d: got %q, want %q", protocol, got, want)

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/plural"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
 // This file has the pins command, which lists the pins of both planes.
@@ -165,7 +166,7 @@ func (c *pinsCommand) enginePins() (lists []httpapi.Pins, unlisted int) {
 	for i, engine := range fleet.Instances {
 		listsPins := true
 		for _, worker := range engine.Workers {
-			listsPins = listsPins && worker.SeparatesScopes // Both features came with the same plugin release.
+			listsPins = listsPins && worker.PluginProtocol >= pluginwire.OldestSupported
 		}
 		if !listsPins {
 			older = append(older, engine.Instance)
@@ -187,8 +188,8 @@ func (c *pinsCommand) enginePins() (lists []httpapi.Pins, unlisted int) {
 		}
 	}
 	if len(older) > 0 {
-		warnf(c.Command, "the pins of %s, such as %q, are not listed, because that needs version 0.12 or later of the "+
-			"plugin kvctrl-lmcache, and format level 11; kvctrld events shows the pins that were sent",
+		warnf(c.Command, "the pins of %s, such as %q, are not listed, because that needs version 0.15 or later of the "+
+			"plugin kvctrl-lmcache; kvctrld events shows the pins that were sent",
 			plural.Count(len(older), "engine"), older[0])
 	}
 	lists = slices.DeleteFunc(lists, func(list httpapi.Pins) bool { return list.Total == 0 })

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/httpapi"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
@@ -116,6 +117,9 @@ func (c *fakeCluster) Workers() (list httpapi.Workers, err error) {
 	var workers []map[string]any
 	for _, e := range c.engines {
 		worker := map[string]any{"instance_id": e.id, "plugin": !e.unmodified}
+		if !e.unmodified {
+			worker["plugin_protocol"] = pluginwire.Current
+		}
 		if !e.noP2P {
 			worker["peer_init_url"] = "10.0.0.5:8200"
 		}

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/httpapi"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
 // This file pairs engines for the move and peer checks. The result of such a check belongs to the destination, where
@@ -72,7 +73,7 @@ func (c pairedCheck) group(engines []*engine, workers httpapi.Workers) [][]*engi
 			if w.Instance == e.holder.instance {
 				k.ranks++
 				hasP2P = hasP2P && w.PeerInitURL != nil && *w.PeerInitURL != ""
-				hasPlugin = hasPlugin && w.Plugin
+				hasPlugin = hasPlugin && w.PluginProtocol >= pluginwire.OldestSupported
 			}
 		}
 		e.ranks = k.ranks

@@ -80,7 +80,7 @@ func TestRun_HealthyEnginesPass(t *testing.T) {
 }
 
 func TestRun_Hit(t *testing.T) {
-	const wrong, upgrade = "hit failed: the output is wrong", "Install version 0.13"
+	const wrong, upgrade = "hit failed: the output is wrong", "Install version 0.15"
 	for _, tt := range []struct {
 		name   string
 		engine *fakeEngine

@@ -1,9 +1,6 @@
 // The actions on an in-process engine, and on a prompt that it holds.
 
-import {
-  chunksByLocation, clearsPromptsAndDisks, cpuLocation, diskLocation, hasPlugin, listsPins, releasesPins,
-  separatesScopes, tierName,
-} from "../lib/engines.js";
+import {chunksByLocation, cpuLocation, diskLocation, hasPlugin, separatesScopes, tierName} from "../lib/engines.js";
 import {list, plural, sentence} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
 
@@ -48,7 +45,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
       ? `Deletes ${plural(chunks.get(diskLocation), "chunk")} from the disk of ${id} `
         + `(${plural(workers.length, "worker")}), except chunks that are pinned or in use. `
       : `Empties the disk of ${id}, if it has one. The index lists no chunks there. `)
-      + "From plugin 0.15 on, the files of earlier runs are deleted too. The CPU cache is not changed.",
+      + "The files of earlier runs are deleted too. The CPU cache is not changed.",
     request: () => ({path: "/clear", body: {instance_id: id, location: diskLocation}}),
     ...tokenResult("Cleared"),
   };
@@ -69,8 +66,8 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   return [
     check,
     chunks.has(cpuLocation) && clear,
-    clearsPromptsAndDisks({workers}) && clearDisk,
-    listsPins({workers}) && unpinAll,
+    hasPlugin({workers}) && clearDisk,
+    hasPlugin({workers}) && unpinAll,
     forget,
   ].filter(Boolean);
 }
@@ -147,7 +144,7 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
   const cachegen = {method: "cachegen"};
   const lossy = "Compression is lossy, so this prompt can get different answers";
   return [
-    ...releasesPins(byId.get(source)) ? [expiringPin, unpin] : [permanentPin],
+    ...hasPlugin(byId.get(source)) ? [expiringPin, unpin] : [permanentPin],
     ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [],
     {
       ...inPlace("Compress", "Compressed", chunks => `${lossy} afterwards. `
@@ -157,6 +154,6 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
       danger: isUnmodified(source),
     },
     inPlace("Decompress", "Decompressed", chunks => `${lossy} than before. Decompresses ${chunks}.`, cachegen),
-    ...clearsPromptsAndDisks(byId.get(source)) ? [clear] : [],
+    ...hasPlugin(byId.get(source)) ? [clear] : [],
   ];
 }

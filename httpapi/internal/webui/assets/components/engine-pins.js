@@ -2,7 +2,7 @@
 
 import {ApiError, get} from "../lib/api.js";
 import {el} from "../lib/dom.js";
-import {listsPins, tierName} from "../lib/engines.js";
+import {hasPlugin, tierName} from "../lib/engines.js";
 import {duration, number, plural} from "../lib/format.js";
 import {simpleTable} from "./table.js";
 import {card, dim, emptyState, link} from "./widgets.js";
@@ -12,7 +12,7 @@ const timeout = "2s"; // A busy engine must not hold up the rest of its page.
 
 // loadPins returns the response of GET /pins, or {unknown} with the reason why there is none.
 export async function loadPins(engine) {
-  if (!listsPins(engine)) return {unknown: "Listing them needs version 0.12 or later of the plugin kvctrl-lmcache."};
+  if (!hasPlugin(engine)) return {unknown: "Listing them needs version 0.15 or later of the plugin kvctrl-lmcache."};
   return get("/pins", {instance_id: engine.instance_id, limit, timeout}).catch(error => {
     if (!(error instanceof ApiError) || error.status === 401) throw error;
     return {unknown: error.message};

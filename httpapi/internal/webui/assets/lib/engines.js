@@ -1,6 +1,6 @@
 // Interprets the in-process engines of GET /instances.
 
-import {protocols, releases} from "../generated/plugin.js";
+import {oldestSupported} from "../generated/plugin.js";
 
 export const cpuLocation = "LocalCPUBackend";
 export const diskLocation = "LocalDiskBackend";
@@ -22,26 +22,15 @@ export function chunksByLocation(workers) {
   return new Map([...counts].sort());
 }
 
-// hasPlugin reports whether an engine runs kvctrl-lmcache, which repairs moves and compression.
-export const hasPlugin = engine => Boolean(engine?.workers.every(worker => worker.plugin));
-
-// releasesPins reports whether an engine's plugin can end a pin, after a TTL or on request.
-export const releasesPins = engine => Boolean(engine?.workers.every(worker => worker.releases_pins));
+// hasPlugin reports whether an engine runs a version of kvctrl-lmcache on which commands can rely.
+export const hasPlugin = engine => Boolean(engine?.workers.every(worker => worker.plugin_protocol >= oldestSupported));
 
 // separatesScopes reports whether an engine's plugin keeps tenants, tags and adapters apart.
 export const separatesScopes = engine => Boolean(engine?.workers.every(worker => worker.separates_scopes));
 
-// listsPins reports whether an engine's plugin can list its pins and release them all, which came with scopes.
-export const listsPins = separatesScopes;
-
-// clearsPromptsAndDisks reports whether an engine's plugin can clear a single prompt, and the engine's disk.
-export const clearsPromptsAndDisks = engine =>
-  Boolean(engine?.workers.every(worker => worker.plugin_protocol >= protocols.clears));
-
-// describePlugin names the release of a worker's plugin, in the words of kvctrld instances.
+// describePlugin describes a worker's plugin, in the words of kvctrld instances.
 export function describePlugin({plugin, plugin_protocol: protocol, plugin_outdated: isOutdated}) {
   if (!plugin) return "no";
   if (!protocol) return "version unknown";
-  const release = releases[protocol] ?? `newer than ${releases[protocols.current]}`;
-  return isOutdated ? `outdated (${release})` : release;
+  return isOutdated ? "outdated" : "yes";
 }
