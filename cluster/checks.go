@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/divergence"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -48,7 +49,7 @@ type checkVitals struct {
 // pendingCheck is a state that has been captured for a check.
 type pendingCheck struct {
 	index uint64
-	state raft.FSMSnapshot
+	state fsm.Captured
 }
 
 // wantsCheck reports whether this replica takes part in the check at an index. It skips the checks that were committed
@@ -101,14 +102,10 @@ func (n *Node) hashAndRepair() {
 // hash computes this replica's digest at a check, unless the replica stops first.
 func (n *Node) hash(check pendingCheck) {
 	defer check.state.Release()
-	hasher, ok := check.state.(statecheck.Hasher)
-	if !ok {
-		return
-	}
 	n.hashing.Store(true)
 	defer n.hashing.Store(false)
 	var digest statecheck.Digest
-	err := disk.Guard(func() error { digest = hasher.HashContents(n.lifetime); return nil })
+	err := disk.Guard(func() error { digest = check.state.HashContents(n.lifetime); return nil })
 	if n.lifetime.Err() != nil {
 		return // The hash was cut short.
 	}

@@ -23,7 +23,7 @@ import (
 // openError calls Open, which must fail, and returns the error.
 func openError(t *testing.T, o Options) error {
 	t.Helper()
-	n, err := Open(context.Background(), o)
+	n, err := openNode(context.Background(), o)
 	if err == nil {
 		mustClose(t, n)
 		t.Fatal("Open: got success, want an error")

@@ -9,7 +9,8 @@
 //
 // Work that must run on one replica only, such as the executor, is a LeaderTask. Usage:
 //
-//	n, err := cluster.Open(ctx, cluster.Options{DataDir: dir, FSM: machine, OnFatal: stop})
+//	n := cluster.New()
+//	err := n.Start(ctx, cluster.Options{DataDir: dir, FSM: machine, OnFatal: stop})
 //	applied, err := n.Propose(ctx, entry)                    // leader only; see ErrNotLeader
 //	applied, err = n.Submit(ctx, batch.Encode(number, now))  // any replica, worker batches
 //	applied, err = cluster.Commit(ctx, submit)               // either, until it is applied

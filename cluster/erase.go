@@ -18,10 +18,8 @@ func (n *Node) EraseHistory(ctx context.Context) error {
 		return err
 	}
 	defer n.calls.Leave()
-	if r, ok := n.opts.FSM.(replaceable); ok {
-		if _, _, on := r.Replacing(); on {
-			return fmt.Errorf("%w: %w", ErrBusy, fsm.ErrReplacing)
-		}
+	if _, _, on := n.opts.FSM.Replacing(); on {
+		return fmt.Errorf("%w: %w", ErrBusy, fsm.ErrReplacing)
 	}
 	if err := n.persistLevel(); err != nil {
 		return err

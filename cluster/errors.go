@@ -55,19 +55,19 @@ var (
 	ErrConflict = peer.ErrConflict
 	// ErrForming is returned while this node does not belong to a cluster yet.
 	ErrForming = peer.ErrForming
-	// ErrRemoved is passed to OnFatal, and returned by Open, when this node was removed
+	// ErrRemoved is passed to OnFatal, and returned by Start, when this node was removed
 	// from its cluster.
 	ErrRemoved = peer.ErrRemoved
 	// ErrStore is passed to OnFatal when the log store fails or hangs.
 	ErrStore = disk.ErrStore
-	// ErrDiskSpace is passed to OnFatal, and returned by Open, when there is less free
+	// ErrDiskSpace is passed to OnFatal, and returned by Start, when there is less free
 	// disk space than Options.MinFreeBytes.
 	ErrDiskSpace = disk.ErrDiskSpace
-	// ErrOptions is returned by Open for invalid options.
+	// ErrOptions is returned by Start for invalid options.
 	ErrOptions = peer.ErrOptions
-	// ErrDataDir is returned by Open for a directory that it cannot or must not use.
+	// ErrDataDir is returned by Start for a directory that it cannot or must not use.
 	ErrDataDir = disk.ErrDataDir
-	// ErrDamaged is returned by Open, together with ErrDataDir, when the log or the
+	// ErrDamaged is returned by Start, together with ErrDataDir, when the log or the
 	// snapshots cannot be read, unless the operating system has refused the access.
 	ErrDamaged = disk.ErrDamaged
 )

@@ -15,6 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/syncutil/indexwait"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -48,6 +49,12 @@ func (f *fakeFSM) Check(entry []byte) error {
 	}
 	return nil
 }
+
+func (*fakeFSM) Level() int                                         { return registry.NewestLevel }
+func (*fakeFSM) Since([]byte) int                                   { return registry.Level1 }
+func (*fakeFSM) Replacing() (id [16]byte, received uint64, ok bool) { return id, 0, false }
+func (*fakeFSM) Replaced() uint64                                   { return 0 }
+func (*fakeFSM) AbortReplace()                                      {}
 
 func (f *fakeFSM) Applied() uint64 { return f.applied.Reached() }
 
@@ -118,7 +125,7 @@ func (f *fakeFSM) lastTerm() uint64 {
 	return f.term
 }
 
-func (f *fakeFSM) members() []registry.Member {
+func (f *fakeFSM) Members() []registry.Member {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return slices.Collect(maps.Values(f.byID))
@@ -132,7 +139,9 @@ func (f *fakeFSM) commands() []string {
 
 func (f *fakeFSM) has(command string) bool { return slices.Contains(f.commands(), command) }
 
-func (f *fakeFSM) Snapshot() (raft.FSMSnapshot, error) {
+func (f *fakeFSM) Snapshot() (raft.FSMSnapshot, error) { return f.Capture() }
+
+func (f *fakeFSM) Capture() (fsm.Captured, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return &fakeSnapshot{f.Applied(), slices.Clone(f.log), maps.Clone(f.byID), f.onPersist}, nil
@@ -167,7 +176,9 @@ func (s *fakeSnapshot) Persist(sink raft.SnapshotSink) error {
 	return sink.Close()
 }
 
-func (s *fakeSnapshot) Release() {}
+func (*fakeSnapshot) HashContents(context.Context) statecheck.Digest { return statecheck.Digest{} }
+func (*fakeSnapshot) OmitTokenIDs()                                  {}
+func (*fakeSnapshot) Release()                                       {}
 
 // wantCommands checks that f has applied exactly these commands, in this order.
 func wantCommands(t testing.TB, f *fakeFSM, want ...string) {

@@ -58,8 +58,6 @@ func (m *recoveryMachine) Snapshot() (raft.FSMSnapshot, error) {
 	if m.refused != nil {
 		return nil, m.refused
 	}
-	if r, ok := m.StateMachine.(replaceable); ok {
-		r.AbortReplace() // the log ends here, and the rest of the backup with it
-	}
+	m.AbortReplace() // the log ends here, and the rest of the backup with it
 	return m.StateMachine.Snapshot()
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
@@ -27,7 +28,7 @@ type raftMachine struct {
 	// pending holds the newest check that is waiting to be hashed.
 	pending chan pendingCheck
 
-	mu sync.Mutex // held while the state changes or is captured, so that any goroutine can call Snapshot
+	mu sync.Mutex // held while the state changes or is captured, so that any goroutine can call Capture
 }
 
 func (m *raftMachine) ApplyBatch(logs []*raft.Log) []any {
@@ -65,7 +66,7 @@ func (m *raftMachine) capture(index uint64) {
 	if m.Applied() != index {
 		return
 	}
-	if state, err := m.StateMachine.Snapshot(); err == nil {
+	if state, err := m.StateMachine.Capture(); err == nil {
 		m.discardPending()
 		m.pending <- pendingCheck{index, state}
 	}
@@ -83,6 +84,12 @@ func (m *raftMachine) Snapshot() (raft.FSMSnapshot, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.StateMachine.Snapshot()
+}
+
+func (m *raftMachine) Capture() (fsm.Captured, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.StateMachine.Capture()
 }
 
 func (m *raftMachine) Restore(source io.ReadCloser) error {

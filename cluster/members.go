@@ -61,7 +61,7 @@ func (n *Node) loadMembership() error {
 		NodeID: n.id, URL: o.URL, DataDir: o.DataDir,
 		JoinURLs: o.Join, Expect: o.BootstrapExpect, NoVote: o.NoVote, Alone: o.formsAlone(), Discover: o.Discover,
 		Unauthenticated: o.Unauthenticated,
-		LeaderWait:      n.leaderWait(), LeaderlessLimit: n.leaderlessLimit(), Members: o.Members,
+		LeaderWait:      n.leaderWait(), LeaderlessLimit: n.leaderlessLimit(), Members: o.FSM.Members,
 		Port: n.port, Cluster: n.cluster, Files: files, Log: n.log,
 	})
 	return err

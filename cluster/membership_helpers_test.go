@@ -89,7 +89,7 @@ func checkMembers(nodes []*Node) error {
 		if got, want := n.Identity().ClusterID, nodes[0].Identity().ClusterID; got != want {
 			return fmt.Errorf("%s: got cluster ID %q, want %q", n.id, got, want)
 		}
-		servers, records := n.configuration().Servers, n.opts.Members()
+		servers, records := n.configuration().Servers, n.opts.FSM.Members()
 		if len(servers) != len(nodes) || len(records) != len(nodes) {
 			return fmt.Errorf("%s: got %d servers and %d records, want %d",
 				n.id, len(servers), len(records), len(nodes))

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"os"
@@ -119,7 +120,6 @@ func TestNode_RestartsFromSnapshot(t *testing.T) {
 // TestNode_AddressChange tests that a single node that restarts with a new address updates its configuration.
 func TestNode_AddressChange(t *testing.T) {
 	o := testOptions(t, testutil.MemoryDir(t))
-	o.Members = func() []registry.Member { return nil }
 	n := mustOpen(t, o)
 	waitFor(t, "ready", n.Ready)
 	mustClose(t, n)
@@ -148,7 +148,6 @@ func TestNode_RealStateMachine(t *testing.T) {
 	open := func() (*Node, *fsm.FSM) {
 		state := fsm.New(fsm.Options{OnFatal: o.OnFatal})
 		o.FSM = state
-		o.Members = func() []registry.Member { return state.Registry().Members() }
 		o.PeerAdvertise = "127.0.0.1:1234"
 		n := mustOpen(t, o)
 		waitFor(t, "ready", n.Ready)
@@ -287,7 +286,7 @@ func TestOpen_PortInUse(t *testing.T) {
 	defer l.Close()
 	o := testOptions(t, testutil.MemoryDir(t))
 	o.PeerAddr = l.Addr().String()
-	if _, err := Open(context.Background(), o); err == nil || !strings.Contains(err.Error(), "--peer-addr") {
+	if _, err := openNode(context.Background(), o); err == nil || !strings.Contains(err.Error(), "--peer-addr") {
 		t.Fatalf("got %v, want an error that names the flag", err)
 	}
 	o.PeerAddr = "127.0.0.1:0"
@@ -329,8 +328,15 @@ func TestProposalError(t *testing.T) {
 		{"store error, no index", storeErr, 0, "unknown"},
 		{"unrecognized error", errors.New("a future Raft error"), 0, "unknown"},
 	} {
-		if got := newProposalCounters().count(proposalError(tt.err, tt.index), 0); got != tt.want {
-			t.Errorf("%s: got %v, want %v", tt.name, got, tt.want)
+		c := newProposalCounters()
+		c.count(proposalError(tt.err, tt.index), 0)
+		got := map[string]uint64{
+			"applied": c.seconds.Snapshot().Count, "refused": c.refused.Load(), "unknown": c.unknown.Load(),
+		}
+		want := map[string]uint64{"applied": 0, "refused": 0, "unknown": 0}
+		want[tt.want] = 1
+		if !maps.Equal(got, want) {
+			t.Errorf("%s: got %v, want %v", tt.name, got, want)
 		}
 	}
 }

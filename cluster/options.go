@@ -47,6 +47,21 @@ type StateMachine interface {
 	// entry is proposed: an entry that is refused after it was committed stops every
 	// replica for good. Any goroutine.
 	Check(entry []byte) error
+	// Level returns the format level of the state, and Since the lowest level at which an entry may be written. Any
+	// goroutine.
+	Level() int
+	Since(entry []byte) int
+	// Members returns the replicas that the state records. Any goroutine.
+	Members() []registry.Member
+	// Capture is Snapshot for consistency checks and repairs.
+	Capture() (fsm.Captured, error)
+
+	// Replacing returns the ID and progress of the backup that is being restored, if any. Any goroutine.
+	Replacing() (id [16]byte, received uint64, ok bool)
+	// Replaced returns a number that changes whenever a backup has replaced the state. Any goroutine.
+	Replaced() uint64
+	// AbortReplace discards an incomplete backup. It must not run concurrently with ApplyBatch.
+	AbortReplace()
 }
 
 // LeaderTask is work that only the leader does.
@@ -62,16 +77,6 @@ type LeaderTask struct {
 	// Pause, if set, is called before a planned change of leader. It returns when the work that the change would
 	// interrupt has ended, or ctx ends, and holds back new work until resume is called.
 	Pause func(ctx context.Context) (resume func())
-}
-
-// Hooks report events for metrics. Nil fields are not called. Hooks run on the goroutines
-// of the hot path and must not block.
-type Hooks struct {
-	// Proposed is called once per entry proposed here, with the time from the call to the
-	// answer. The outcome is "applied", "refused" or "unknown".
-	Proposed func(outcome string, took time.Duration)
-	// StoreCall is called after each call to the log store.
-	StoreCall func(call string, took time.Duration, err error)
 }
 
 // Options configure a Node. The zero value of each field is usable, except FSM.
@@ -96,8 +101,7 @@ type Options struct {
 	// who can reach it.
 	PeerTLS PeerTLS
 	// PeerHandlers answer requests that other replicas of this cluster send over the peer
-	// port, by path prefix ("/rest/"). Handlers get the whole path. PeerIdentity tells
-	// which replica sent a request. Handlers must limit the size of request bodies
+	// port, by path prefix ("/rest/"). Handlers get the whole path, and must limit the size of request bodies
 	// themselves. "/cluster/" is reserved for the node.
 	PeerHandlers map[string]http.Handler
 
@@ -132,11 +136,6 @@ type Options struct {
 
 	// FSM is the state that entries are applied to. Required.
 	FSM StateMachine
-	// Members returns the replicas recorded in the state. Without it, the URLs of other
-	// replicas are unknown.
-	Members func() []registry.Member
-	// Level returns the format level of the state. Without it, the level is never raised.
-	Level func() int
 	// FormatLevel is the newest format level that this replica lets the cluster write
 	// (registry.Level1 and on). Default: the newest that this build reads. The level only
 	// rises: once it is above this one, the limit has no effect.
@@ -194,7 +193,6 @@ type Options struct {
 	StoreTimeout time.Duration
 
 	LeaderTasks []LeaderTask
-	Hooks       Hooks
 	Logger      hclog.Logger
 	// OnFatal is called once when this node cannot continue, for example because the disk
 	// fails, hangs or is full. It runs on its own goroutine and may call Close. The

@@ -171,7 +171,7 @@ func TestPeerTLS_WaitsForValidCertificate(t *testing.T) {
 func TestPeerTLS_DoesNotWaitInVain(t *testing.T) {
 	o := testOptions(t, testutil.MemoryDir(t))
 	o.PeerTLS = issueCert(testcert.New(t, "peers"), validFor(-time.Hour, -time.Minute))
-	_, err := Open(canceledContext(), o)
+	_, err := openNode(canceledContext(), o)
 	wantError(t, "canceled context", err, context.Canceled)
 
 	o.PeerTLS.CA = testcert.New(t, "others").File

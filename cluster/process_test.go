@@ -18,7 +18,7 @@ import (
 // childMain runs a single node in a child process. It proposes commands and prints the acknowledged ones until it is
 // killed.
 func childMain(dir string) int {
-	n, err := Open(context.Background(), Options{
+	n, err := openNode(context.Background(), Options{
 		DataDir: dir, BootstrapExpect: 1, LogStore: os.Getenv("CLUSTER_CHILD_STORE"), PeerAddr: "127.0.0.1:0",
 		FSM: &fakeFSM{}, MinFreeBytes: -1,
 		SnapshotThreshold: 64, TrailingLogs: 128, SnapshotInterval: 20 * time.Millisecond,
@@ -113,7 +113,7 @@ func TestProcess_DirectoryInUse(t *testing.T) {
 	if !out.Scan() {
 		t.Fatalf("child: got no output (%v), want a command", out.Err())
 	}
-	_, err := Open(context.Background(), testOptions(t, dir))
+	_, err := openNode(context.Background(), testOptions(t, dir))
 	want := fmt.Sprintf("process %d", cmd.Process.Pid)
 	if !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), want) {
 		t.Errorf("got %v, want ErrDataDir naming %s", err, want)

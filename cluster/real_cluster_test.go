@@ -16,7 +16,6 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // testOptions returns the options of a single-node cluster with a fakeFSM, which stores its data in dir and listens on
@@ -29,10 +28,19 @@ func testOptions(t testing.TB, dir string) Options {
 	}
 }
 
+// openNode is New and Start in one call.
+func openNode(ctx context.Context, o Options) (*Node, error) {
+	n := New()
+	if err := n.Start(ctx, o); err != nil {
+		return nil, err
+	}
+	return n, nil
+}
+
 // mustOpen opens a node, and closes it when the test ends.
 func mustOpen(t testing.TB, o Options) *Node {
 	t.Helper()
-	n, err := Open(testContext(t), o)
+	n, err := openNode(testContext(t), o)
 	testutil.Must(t, err)
 	t.Cleanup(func() { _ = n.Close(testContext(t)) })
 	return n
@@ -115,11 +123,8 @@ func (c *realCluster) options(id string, join ...string) Options {
 	} else if !benchmark {
 		o.TimingFactor = 10 // A pause on a busy machine must not cause an election.
 	}
-	if c.opts.fakeFSM {
-		o.Members = o.FSM.(*fakeFSM).members
-	} else {
-		state := fsm.New(fsm.Options{OnFatal: o.OnFatal})
-		o.FSM, o.Members = state, func() []registry.Member { return state.Registry().Members() }
+	if !c.opts.fakeFSM {
+		o.FSM = fsm.New(fsm.Options{OnFatal: o.OnFatal})
 	}
 	if c.opts.tune != nil {
 		c.opts.tune(&o)

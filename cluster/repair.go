@@ -152,19 +152,17 @@ func (n *Node) saveState() (path string, err error) {
 	if err := n.machine.WaitApplied(ctx, n.history.get().Index); err != nil { // The replica may have just started.
 		return "", err
 	}
-	if r, ok := n.opts.FSM.(replaceable); ok && n.monitor.Diverged().IsConflict() {
+	if n.monitor.Diverged().IsConflict() {
 		n.machine.mu.Lock()
-		r.AbortReplace() // The rest of that backup will never arrive.
+		n.machine.AbortReplace() // The rest of that backup will never arrive.
 		n.machine.mu.Unlock()
 	}
-	state, err := n.machine.Snapshot()
+	state, err := n.machine.Capture()
 	if err != nil {
 		return "", err
 	}
 	defer state.Release()
-	if redactor, ok := state.(statecheck.Redactor); ok {
-		redactor.OmitTokenIDs()
-	}
+	state.OmitTokenIDs()
 	r, w := io.Pipe()
 	var writing sync.WaitGroup
 	defer writing.Wait()

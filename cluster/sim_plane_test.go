@@ -23,13 +23,17 @@ import (
 func init() {
 	cluster.NewSimOutbox = func(n *cluster.Node, d *directory.Directory) cluster.SimOutbox {
 		return simOutbox{
-			outbox.New(outbox.Options{Log: n, Directory: d, TokenMemory: 2 << 10, DrainTimeout: time.Millisecond}),
+			outbox.New(outbox.Options{
+				Log: n, Clock: n.Clock(), Directory: d, TokenMemory: 2 << 10, DrainTimeout: time.Millisecond,
+			}),
 		}
 	}
 	cluster.NewSimTasks = func(log *cluster.Node, d *directory.Directory, f cluster.SimFleet) []cluster.LeaderTask {
-		tasks := servers.NewCommander(servers.Options{Log: log, Directory: d}).LeaderTasks()
-		tasks = slices.DeleteFunc(tasks, func(t cluster.LeaderTask) bool { return t.Name != "leases" })
-		return append(tasks, repair.New(repair.Options{Log: log, Directory: d, Servers: simServers{f}}).LeaderTask())
+		commander := servers.NewCommander(servers.Options{Log: log, Leader: log, Clock: log.Clock(), Directory: d})
+		tasks := slices.DeleteFunc(commander.LeaderTasks(),
+			func(t cluster.LeaderTask) bool { return t.Name != "leases" })
+		healer := repair.New(repair.Options{Log: log, Clock: log.Clock(), Directory: d, Servers: simServers{f}})
+		return append(tasks, healer.LeaderTask())
 	}
 }
 
@@ -55,6 +59,10 @@ type simServers struct{ cluster.SimFleet }
 
 func (simServers) Adapters(context.Context, directory.Server) ([]string, error) {
 	return []string{"fs", "s3"}, nil
+}
+
+func (simServers) DiskPaths(context.Context, directory.Server) (map[string][]string, error) {
+	return nil, errors.New("not supported")
 }
 
 func (s simServers) List(_ context.Context, from directory.Server, adapter, _ string, _ int) (servers.Page, error) {

@@ -16,7 +16,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // simReplica is a machine in a simCluster: a host, a disk and settings, all of which outlast its process. A test may
@@ -110,7 +109,7 @@ func (r *simReplica) options(n *simNode) Options {
 	}
 	if r.c.opts.fakeFSM {
 		n.fake = &fakeFSM{}
-		o.FSM, o.Members = n.fake, n.fake.members
+		o.FSM = n.fake
 		fewIdleMessages(&o)
 	} else {
 		r.useRealFSM(n, &o)
@@ -127,8 +126,6 @@ func (r *simReplica) options(n *simNode) Options {
 func (r *simReplica) useRealFSM(n *simNode, o *Options) {
 	n.state = newRecordingFSM(r.id, r.c.history)
 	o.FSM = n.state
-	o.Members = func() []registry.Member { return n.state.Registry().Members() }
-	o.Level = func() int { return n.state.Registry().Level() }
 	o.SnapshotThreshold, o.TrailingLogs, o.SnapshotInterval = 64, 96, 400*time.Millisecond
 	if r.c.opts.operations {
 		o.LeaderTasks = []LeaderTask{{Name: "operations", Run: func(ctx context.Context, term uint64) error {

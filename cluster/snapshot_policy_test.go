@@ -71,7 +71,7 @@ func TestSnapshotPolicy_BoundsWriteAmplification(t *testing.T) {
 		n := startSingleNode(t, simOptions{tune: func(o *Options) {
 			o.SnapshotThreshold, o.TrailingLogs = defaults.SnapshotThreshold/scale, defaults.TrailingLogs/scale
 			o.SnapshotBytes = defaults.SnapshotBytes / scale
-			o.FSM, o.Members = state, state.members
+			o.FSM = state
 		}})
 		testutil.Must(t, n.Snapshot(context.Background()))
 		state.written.Store(0)

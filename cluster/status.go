@@ -188,17 +188,15 @@ func newProposalCounters() *proposalCounters {
 }
 
 // count records a proposal's outcome, and returns "applied", "refused" or "unknown".
-func (c *proposalCounters) count(err error, took time.Duration) (outcome string) {
+func (c *proposalCounters) count(err error, took time.Duration) {
 	switch {
 	case err == nil:
 		c.seconds.Observe(took.Seconds())
-		return "applied"
 	case errors.Is(err, ErrUnknownOutcome):
 		c.unknown.Add(1)
-		return "unknown"
+	default:
+		c.refused.Add(1)
 	}
-	c.refused.Add(1)
-	return "refused"
 }
 
 func (c *proposalCounters) snapshot() Forwarded {

@@ -110,7 +110,7 @@ func TestStore_ReadErrorDuringReplayIsFatal(t *testing.T) {
 func TestDiskSpace_CheckedAtStart(t *testing.T) {
 	o := testOptions(t, testutil.MemoryDir(t))
 	o.MinFreeBytes = 1 << 60
-	_, err := Open(context.Background(), o)
+	_, err := openNode(context.Background(), o)
 	if !errors.Is(err, ErrDiskSpace) || !strings.Contains(err.Error(), "the minimum is") {
 		t.Fatalf("got %v, want ErrDiskSpace", err)
 	}

@@ -78,8 +78,8 @@ func startPair(t *testing.T, servers http.RoundTripper) (leader, follower *testR
 			DataDir: testutil.MemoryDir(t), NodeID: id, PeerAddr: id + ":9400", URL: "http://" + id,
 			Network: network.Host(id),
 			Join:    []string{"http://n1", "http://n2"}, BootstrapExpect: 2, Discover: discover, MinFreeBytes: -1,
-			FSM: state, Members: func() []registry.Member { return state.Registry().Members() },
-			Level: r.directory.Level, FormatLevel: registry.NewestLevel, CheckInterval: checkInterval,
+			FSM:         state,
+			FormatLevel: registry.NewestLevel, CheckInterval: checkInterval,
 			LeaderTasks: parts.LeaderTasks, PeerHandlers: parts.PeerHandlers,
 			CommitTimeout: 50 * time.Millisecond, OnFatal: func(err error) { t.Error(err) },
 		})

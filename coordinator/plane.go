@@ -60,11 +60,11 @@ func New(o Options) (*Plane, error) {
 	p.departures = departure.NewBoard(o.Node)
 	p.tracker = liveness.New(liveness.Options{
 		Log: o.Node, Leader: o.Node, Directory: o.Directory, Timeout: o.Timeout, CheckInterval: o.CheckInterval,
-		Departures: p.departures, Logger: o.Logger.Named("liveness"),
+		Clock: o.Node.Clock(), Departures: p.departures, Logger: o.Logger.Named("liveness"),
 	})
 	commands := servers.Options{
 		Log: o.Node, Registry: o.State.Registry, Directory: o.Directory, Client: p.client, Eviction: o.Eviction,
-		Leader: o.Node, Panics: o.Panics, Logger: o.Logger.Named("servers"),
+		Leader: o.Node, Clock: o.Node.Clock(), Panics: o.Panics, Logger: o.Logger.Named("servers"),
 	}
 	if o.Kafka.Servers != nil {
 		if err := p.addKafka(); err != nil {
@@ -86,12 +86,12 @@ func New(o Options) (*Plane, error) {
 	}
 	p.outbox = outbox.New(outbox.Options{
 		Log: o.Node, Directory: o.Directory, TokenMemory: o.TokenMemory, DrainTimeout: simulation.DrainTimeout,
-		Logger: o.Logger.Named("outbox"),
+		Clock: o.Node.Clock(), Logger: o.Logger.Named("outbox"),
 	})
 	p.commander = servers.NewCommander(commands)
 	p.healer = repair.New(repair.Options{
 		Log: o.Node, Directory: o.Directory, Servers: p.client, L1Servers: p.client, NoPrefetch: o.NoPrefetch,
-		Panics: o.Panics, Logger: o.Logger.Named("healing"),
+		Clock: o.Node.Clock(), Panics: o.Panics, Logger: o.Logger.Named("healing"),
 	})
 
 	p.supervise("heartbeat reports", p.tracker.Serve)
@@ -112,7 +112,7 @@ func (p *Plane) addKafka() (err error) {
 	o := p.opts
 	p.kafka, err = kafka.New(kafka.Options{
 		Servers: o.Kafka.Servers, Topic: o.Kafka.Topic, Name: o.Kafka.Name, Log: o.Node, Directory: o.Directory,
-		TokenMemory: o.TokenMemory, After: p.imported, Logger: o.Logger.Named("kafka"),
+		Clock: o.Node.Clock(), TokenMemory: o.TokenMemory, After: p.imported, Logger: o.Logger.Named("kafka"),
 	})
 	if err != nil {
 		return err
@@ -188,6 +188,7 @@ func (p *Plane) Assemble(shared api.Options) (Parts, error) {
 func (p *Plane) apiOptions(a api.Options) api.Options {
 	o := p.opts
 	a.Node = o.Node
+	a.Clock = o.Node.Clock()
 	a.State = o.State
 	a.Directory = o.Directory
 	a.Addr = o.Addr

@@ -22,23 +22,14 @@ func (l disputedLog) Propose(ctx context.Context, entry []byte) (cluster.Applied
 	return applied, err
 }
 
-// wrappedLog hides every method of a log but Propose, as a caller's own wrapper would.
-type wrappedLog struct{ Log }
-
-// A log that does not check for divergence allows deletes.
-func TestDo_DeletesWithACustomLog(t *testing.T) {
-	log := memlog.New()
-	f := newFixtureWithLog(t, log, Options{Log: wrappedLog{log}})
-	worker := f.startEngine("a", replyTokens(1))[0]
-	if _, err := f.do(clearOf("a")); err != nil || len(worker.requests()) != 1 {
-		t.Errorf("got error %v and %d requests, want one request", err, len(worker.requests()))
-	}
+func (l disputedLog) ProposeAll(ctx context.Context, entries [][]byte) ([]cluster.Applied, error) {
+	return memlog.ProposeEach(ctx, l, entries)
 }
 
 // While the replicas' states have diverged, only commands that delete nothing are sent.
 func TestDo_DeletesPauseWhileReplicasDisagree(t *testing.T) {
 	log := memlog.New()
-	f := newFixtureWithLog(t, log, Options{Log: wrappedLog{disputedLog{log}}})
+	f := newFixtureWithLog(t, log, Options{Log: disputedLog{log}})
 	worker := f.startEngine("a", replyTokens(1))[0]
 	f.startEngine("b", replyTokens(1))
 

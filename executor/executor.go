@@ -19,7 +19,7 @@ import (
 )
 
 // Log commits the entries of commands; *cluster.Node implements it.
-type Log = cluster.Log
+type Log = lifecycle.Log
 
 // Executor sends commands to workers while this replica leads.
 type Executor struct {
@@ -139,7 +139,9 @@ type Options struct {
 	// MaxTokens limits the tokens of open commands (40 Mi, at about four bytes each); more are refused with ErrBusy. A
 	// single command may exceed the limit if no other open command has tokens.
 	MaxTokens int
-	// Now is the clock for timestamps in entries (the cluster time of Log).
+	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
+	Clock *clustertime.Clock
+	// Now replaces Clock.Now in tests.
 	Now func() time.Time
 }
 
@@ -148,7 +150,7 @@ func (o Options) withDefaults() Options {
 		o.PeerAnswers = p2pport.Check
 	}
 	if o.Now == nil {
-		o.Now = clustertime.Of(o.Log).Now
+		o.Now = o.Clock.Now
 	}
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	o.Deadline = cmp.Or(o.Deadline, DefaultDeadline)

@@ -41,10 +41,7 @@ type move struct {
 	marks []movedChunks
 }
 
-var (
-	_ lifecycle.QueuedTask      = (*move)(nil)
-	_ lifecycle.TaskWithOptions = (*move)(nil)
-)
+var _ lifecycle.QueuedTask = (*move)(nil)
 
 func newMove(op *operation) *move {
 	op.dest = &destination{op: op}

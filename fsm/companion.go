@@ -27,11 +27,7 @@ func (s *snapshot) writeCompanion(out *sectionWriter) error {
 		return nil
 	}
 	for _, p := range s.planes {
-		state, ok := p.PlaneState.(companion.State)
-		if !ok {
-			continue
-		}
-		if write := state.UseCompanion(); write != nil {
+		if write := p.UseCompanion(); write != nil {
 			out.buf = append(out.buf, p.number)
 			out.flush(sectionCompanion)
 			return sink.WriteCompanion(write)
@@ -60,10 +56,9 @@ func (r *snapshotReader) startCompanionLoad(payload []byte) error {
 	isFirstSection := r.parts == 1
 	if isFirstSection && len(payload) == 1 {
 		if i := planeIndex(r.opts.Planes, payload[0]); i >= 0 {
-			if loader, ok := r.planes[i].(companion.Loader); ok {
-				r.companionLoad.Go(func() error { return loader.LoadCompanion(r.localDir) })
-				return nil
-			}
+			loader := r.planes[i]
+			r.companionLoad.Go(func() error { return loader.LoadCompanion(r.localDir) })
+			return nil
 		}
 	}
 	return fmt.Errorf("this build cannot load a companion file for plane %v", payload)

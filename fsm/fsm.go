@@ -83,6 +83,12 @@ func New(opts Options) *FSM {
 // snapshot replaces the registry.
 func (f *FSM) Registry() *registry.Registry { return f.registry.Load() }
 
+// Level returns the format level of the state.
+func (f *FSM) Level() int { return f.Registry().Level() }
+
+// Members returns the replicas that the state records.
+func (f *FSM) Members() []registry.Member { return f.Registry().Members() }
+
 // Applied returns the index of the last entry that was applied to the registry. Raft does not pass
 // its own no-ops to an FSM, so Applied does not advance for them. Wait for the index of
 // an entry that was proposed, never for raft's commit index.

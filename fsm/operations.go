@@ -7,18 +7,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// OperationSource lists operations. A Plane implements it if it keeps operations outside the registry.
-//
-// Concurrency: the methods may be called from any goroutine.
-type OperationSource interface {
-	// Operation returns the operation with an ID.
-	Operation(id string) (registry.Event, bool)
-	// Operations returns at most limit operations that match a filter, newest first.
-	Operations(filter registry.EventFilter, limit int) []registry.Event
-}
-
-var _ OperationSource = (*FSM)(nil)
-
 // Operation returns an operation of the registry or of a plane. If both have the ID, the plane has
 // taken the operation over from the registry, and its record is the current one.
 func (f *FSM) Operation(id string) (registry.Event, bool) {
@@ -37,9 +25,7 @@ func (f *FSM) Operations(filter registry.EventFilter, limit int) []registry.Even
 	})
 	fromRegistry := len(events)
 	for _, plane := range f.opts.Planes {
-		if source, ok := plane.(OperationSource); ok {
-			events = append(events, source.Operations(filter, limit)...)
-		}
+		events = append(events, plane.Operations(filter, limit)...)
 	}
 	if len(events) > fromRegistry {
 		slices.SortStableFunc(events, func(a, b registry.Event) int { return cmp.Compare(b.Created, a.Created) })
@@ -50,13 +36,11 @@ func (f *FSM) Operations(filter registry.EventFilter, limit int) []registry.Even
 	return events
 }
 
-// planeOperation looks up an operation in the planes that implement OperationSource.
+// planeOperation looks up an operation in the planes.
 func (f *FSM) planeOperation(id string) (registry.Event, bool) {
 	for _, plane := range f.opts.Planes {
-		if source, ok := plane.(OperationSource); ok {
-			if event, known := source.Operation(id); known {
-				return event, true
-			}
+		if event, known := plane.Operation(id); known {
+			return event, true
 		}
 	}
 	return registry.Event{}, false

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvctrl/kvctrl/fsm/companion"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -17,14 +19,16 @@ const PlaneLevel = registry.Level2
 // Plane is a control plane that owns a part of the replicated state. A plane defines its own log entries and
 // snapshot sections, whose contents are opaque to the FSM.
 //
-// Concurrency: Decode may be called from any goroutine. The FSM calls the other methods one at a time, and never
-// concurrently with Apply.
+// Concurrency: Decode, Operation and Operations may be called from any goroutine. The FSM calls the other methods one
+// at a time, and never concurrently with Apply.
 type Plane interface {
 	// Number identifies the plane in entries and snapshots. The number 0 is reserved for the registry.
 	Number() uint8
 	// Newest returns the newest version of an entry type that this build reads, or 0 if it
 	// does not know the type. The plane's types are from TypePlane to below TypeIgnorable.
 	Newest(t Type) uint8
+	// Since returns the lowest format level at which an entry of this type and version may be written to the log.
+	Since(t Type, version uint8) int
 	// Decode decodes the body of an entry. Errors must be recorded in body.
 	Decode(t Type, version uint8, body *codec.Reader) any
 	// Apply applies a value that Decode returned. The result is returned to the entry's proposer. Apply must be
@@ -36,20 +40,12 @@ type Plane interface {
 	// Loader returns a new loader, which restores the plane's state from a snapshot.
 	Loader() PlaneLoader
 	// Doubt marks every event source as possibly having lost events. The FSM calls Doubt after restoring a backup,
-	// which lacks the events that were sent after the backup was taken.
-	Doubt()
-}
-
-// Leveled is an optional interface for a Plane with entry versions that require a format level above PlaneLevel.
-type Leveled interface {
-	// Since returns the lowest format level at which an entry of this type and version may be written to the log.
-	Since(t Type, version uint8) int
-}
-
-// LeveledDoubter is an optional interface for a Plane whose Doubt depends on the format level.
-type LeveledDoubter interface {
-	// DoubtAtLevel is called instead of Doubt.
-	DoubtAtLevel(level int)
+	// which lacks the events that were sent after the backup was taken. level is the state's format level.
+	Doubt(level int)
+	// Operation returns the operation with an ID, among those that the plane keeps outside the registry.
+	Operation(id string) (registry.Event, bool)
+	// Operations returns at most limit of those operations that match a filter, newest first.
+	Operations(filter registry.EventFilter, limit int) []registry.Event
 }
 
 // PlaneResult is the result of Plane.Apply. The plane encodes the result itself, because it may be sent to another
@@ -58,10 +54,15 @@ type PlaneResult []byte
 
 // PlaneState is a plane's state at one log index. One goroutine reads it, concurrently with Plane.Apply.
 type PlaneState interface {
+	statecheck.Hasher
+	statecheck.Redactor
 	// Parts yields the serialized state in order. Each slice is valid only until the next one is yielded.
 	Parts() iter.Seq[[]byte]
 	// Digest returns a hash of the state, which must be equal on all replicas at the same log index.
 	Digest() registry.Digest
+	// UseCompanion removes the bulk data from the state's parts, and returns the writer of the companion file. It
+	// returns nil and changes nothing if the state needs no companion file.
+	UseCompanion() companion.Writer
 	// Release frees the resources of the captured state, which must not be used afterwards.
 	Release()
 }
@@ -74,6 +75,9 @@ type PlaneLoader interface {
 	// Add consumes the next bytes of the serialized state. Their boundaries may differ from those of
 	// PlaneState.Parts.
 	Add(part []byte) error
+	// LoadCompanion reads the companion file in a snapshot's directory. It runs concurrently with Add, and returns
+	// before Finish is called.
+	LoadCompanion(snapshot string) error
 	// Finish returns the digest of the loaded state, and an install function that makes the loaded state current.
 	// The install function must not fail.
 	Finish() (d registry.Digest, install func(), err error)
@@ -88,9 +92,7 @@ func planeEntrySpec(planes []Plane, env envelope) entrySpec {
 		return spec
 	}
 	p := planes[i]
-	if l, ok := p.(Leveled); ok {
-		spec.minLevel = max(spec.minLevel, l.Since(env.typ, env.version))
-	}
+	spec.minLevel = max(spec.minLevel, p.Since(env.typ, env.version))
 	spec.newest = p.Newest(env.typ)
 	spec.decode = func(_ *decoder, body *codec.Reader, version uint8) any { return p.Decode(env.typ, version, body) }
 	spec.apply = func(f *FSM, value any) any {

@@ -11,15 +11,26 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Snapshot captures the current state, which Persist then writes while further entries are applied.
+// Captured is the state at one index. It can be either written to a snapshot or hashed for a consistency check.
+type Captured interface {
+	raft.FSMSnapshot
+	statecheck.Hasher
+	statecheck.Redactor
+}
+
+// Snapshot is Capture for raft.
+func (f *FSM) Snapshot() (raft.FSMSnapshot, error) { return f.Capture() }
+
+// Capture returns the current state, which remains readable while further entries are applied.
 //
-// Snapshot fails if the FSM has stopped, because raft would truncate the log up to an index that was never applied.
+// Capture fails if the FSM has stopped, because raft would truncate the log up to an index that was never applied.
 // It also fails while a backup is being received, because the part received so far is stored only in the log.
-func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
+func (f *FSM) Capture() (Captured, error) {
 	if f.failure != nil {
 		return nil, fmt.Errorf("cannot take a snapshot of a stopped state machine: %w", f.failure)
 	}

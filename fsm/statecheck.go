@@ -10,11 +10,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-var (
-	_ statecheck.Hasher   = (*snapshot)(nil)
-	_ statecheck.Redactor = (*snapshot)(nil)
-)
-
 // HashContents implements statecheck.Hasher.
 func (s *snapshot) HashContents(ctx context.Context) statecheck.Digest {
 	var sum, keys uint64 // The order of keys and holders differs between replicas, so their hashes are added up.
@@ -37,12 +32,7 @@ func (s *snapshot) HashContents(ctx context.Context) statecheck.Digest {
 	digest := s.reg.Digest()
 	input := binary.LittleEndian.AppendUint64(digest[:], sum)
 	for _, p := range s.planes {
-		var plane statecheck.Digest
-		if hasher, ok := p.PlaneState.(statecheck.Hasher); ok {
-			plane = hasher.HashContents(ctx)
-		} else {
-			plane = p.Digest()
-		}
+		plane := p.HashContents(ctx)
 		input = append(append(input, p.number), plane[:]...)
 	}
 	hash := sha256.Sum256(input)
@@ -52,8 +42,6 @@ func (s *snapshot) HashContents(ctx context.Context) statecheck.Digest {
 // OmitTokenIDs implements statecheck.Redactor. The registry has none.
 func (s *snapshot) OmitTokenIDs() {
 	for _, p := range s.planes {
-		if redactor, ok := p.PlaneState.(statecheck.Redactor); ok {
-			redactor.OmitTokenIDs()
-		}
+		p.OmitTokenIDs()
 	}
 }

@@ -15,11 +15,11 @@ func TestHashContents_IsFixedByTheScheme(t *testing.T) {
 	for _, shards := range []int{1, 16} {
 		f := New(Options{Registry: registry.Options{Shards: shards}})
 		f.ApplyBatch(generateLog(1, 500))
-		state, err := f.Snapshot()
+		state, err := f.Capture()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := fmt.Sprintf("%x", state.(statecheck.Hasher).HashContents(t.Context())); got != want {
+		if got := fmt.Sprintf("%x", state.HashContents(t.Context())); got != want {
 			t.Errorf("%d shards: got %s, want %s", shards, got, want)
 		}
 		state.Release()

@@ -3,6 +3,7 @@ package httpapi
 import (
 	"cmp"
 	"context"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
@@ -109,6 +111,19 @@ func (n *fakeNode) Snapshot(ctx context.Context) error {
 	return nil
 }
 
+func (*fakeNode) Health() map[string]statecheck.Health { return nil }
+func (*fakeNode) CheckTotals() statecheck.Totals       { return statecheck.Totals{} }
+func (*fakeNode) AskLeader(context.Context, string, []byte) ([]byte, error) {
+	return nil, cluster.ErrUnreachable
+}
+func (*fakeNode) AskMember(context.Context, string, string, []byte) ([]byte, error) {
+	return nil, cluster.ErrUnreachable
+}
+func (*fakeNode) Backup(context.Context) (*cluster.Backup, error) { return nil, cluster.ErrStarting }
+func (*fakeNode) ReplaceState(context.Context, io.Reader) (uint64, error) {
+	return 0, cluster.ErrStarting
+}
+
 type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
@@ -131,6 +146,10 @@ func (s *fakeState) Registry() *registry.Registry { return s.reg.Load() }
 func (s *fakeState) Applied() uint64              { return s.applied() }
 func (s *fakeState) Digest() (uint64, registry.Digest) {
 	return s.digested, s.Registry().Digest()
+}
+func (s *fakeState) Operation(id string) (registry.Event, bool) { return s.Registry().Event(id) }
+func (s *fakeState) Operations(filter registry.EventFilter, limit int) []registry.Event {
+	return s.Registry().Events(filter, limit)
 }
 func (s *fakeState) Stats() fsm.Stats {
 	return fsm.Stats{Entries: 21, Operations: 22, Duplicates: 23, Restores: 24}

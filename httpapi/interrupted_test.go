@@ -121,9 +121,9 @@ func newRaftCluster(t *testing.T) *raftCluster {
 			MinFreeBytes: -1,
 			Join:         urls, BootstrapExpect: 3, Discover: discover,
 			PeerHandlers: map[string]http.Handler{"/rest/": r.rest.PeerHandler()},
-			FSM:          state, Members: func() []registry.Member { return state.Registry().Members() },
-			LeaderTasks: []cluster.LeaderTask{{Name: "executor", Run: exec.Lead}},
-			OnFatal:     func(err error) { t.Error(err) },
+			FSM:          state,
+			LeaderTasks:  []cluster.LeaderTask{{Name: "executor", Run: exec.Lead}},
+			OnFatal:      func(err error) { t.Error(err) },
 		}))
 	}
 	return c

@@ -99,7 +99,9 @@ type Options struct {
 	// Version is shown in /openapi.json and on the web page.
 	Version string
 	Logger  hclog.Logger
-	// Now is the clock (the cluster time of Node).
+	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
+	Clock *clustertime.Clock
+	// Now replaces Clock.Now in tests.
 	Now func() time.Time
 }
 
@@ -118,7 +120,7 @@ func (o Options) withDefaults() Options {
 		o.Logger = hclog.NewNullLogger()
 	}
 	if o.Now == nil {
-		o.Now = clustertime.Of(o.Node).Now
+		o.Now = o.Clock.Now
 	}
 	return o
 }

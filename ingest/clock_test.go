@@ -8,19 +8,11 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
-// clockedReplica is a Leader that has a cluster clock, as *cluster.Node does.
-type clockedReplica struct {
-	onlyReplica
-	clock *clustertime.Clock
-}
-
-func (r clockedReplica) Clock() *clustertime.Clock { return r.clock }
-
 // TestServe_WaitsForClusterTime tests that a replica whose own clock is wrong does not timestamp messages until it has
 // cluster time.
 func TestServe_WaitsForClusterTime(t *testing.T) {
 	clock := clustertime.New(func() time.Time { return time.Now().Add(24 * time.Hour) })
-	ts := startServer(t, func(o *Options) { o.Leader = clockedReplica{clock: clock} })
+	ts := startServer(t, func(o *Options) { o.Clock = clock })
 	ts.dialPull().send(registerMsg("pull"))
 	ts.dialReply().sendRequest(registerMsg("reply"))
 	registered := func(instance string) bool {
@@ -46,7 +38,7 @@ func TestServe_WaitsForClusterTime(t *testing.T) {
 // TestServe_CommitsWaitingEventsWhenClosedWithoutClusterTime tests that messages that are waiting for cluster time are
 // not lost at shutdown.
 func TestServe_CommitsWaitingEventsWhenClosedWithoutClusterTime(t *testing.T) {
-	ts := startServer(t, func(o *Options) { o.Leader = clockedReplica{clock: clustertime.New(time.Now)} })
+	ts := startServer(t, func(o *Options) { o.Clock = clustertime.New(time.Now) })
 	ts.dialPull().send(registerMsg("i"))
 	eventually(t, "the message has arrived", func() bool {
 		return len(ts.server.pullers[0].sock.Messages()) > 0 || ts.server.Stats().Pull.Messages > 0

@@ -64,6 +64,9 @@ type LivenessOptions struct {
 	// means never.
 	SuspectAfter, SyncTimeout time.Duration
 
+	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
+	Clock *clustertime.Clock
+	// Now replaces Clock.Now in tests.
 	Now    func() time.Time
 	Logger hclog.Logger
 }
@@ -78,7 +81,7 @@ func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 		o.Interval = min(o.Interval, o.HealthCheckInterval)
 	}
 	if o.Now == nil {
-		o.Now = clustertime.Of(o.Log).Now
+		o.Now = o.Clock.Now
 	}
 	return cluster.LeaderTask{Name: "lease", Run: (&livenessReporter{LivenessOptions: o}).run}
 }

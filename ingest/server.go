@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
@@ -219,7 +218,7 @@ func (s *Server) hasCaughtUp() bool {
 // awaitClusterTime blocks until the replica has cluster time or ctx ends. A message that is read earlier would be
 // stamped with the local wall clock, which may be wrong.
 func (s *Server) awaitClusterTime(ctx context.Context) {
-	clock := clustertime.Of(s.opts.Leader)
+	clock := s.opts.Clock
 	if clock.Synced() {
 		return
 	}

@@ -71,10 +71,9 @@ func BenchmarkStorm(b *testing.B) {
 
 // startSingleNode starts a real cluster of one node, and waits until it is the leader.
 func startSingleNode(t testing.TB, state *fsm.FSM) *cluster.Node {
-	node, err := cluster.Open(t.Context(),
-		cluster.Options{DataDir: t.TempDir(), PeerAddr: "127.0.0.1:0", BootstrapExpect: 1, FSM: state,
-			Members: func() []registry.Member { return state.Registry().Members() }})
-	testutil.Must(t, err)
+	node := cluster.New()
+	testutil.Must(t, node.Start(t.Context(),
+		cluster.Options{DataDir: t.TempDir(), PeerAddr: "127.0.0.1:0", BootstrapExpect: 1, FSM: state}))
 	t.Cleanup(func() { testutil.Must(t, node.Close(context.Background())) })
 	eventually(t, "the node leads", func() bool { return node.Ready() == nil && node.IsLeader() })
 	return node

@@ -28,7 +28,7 @@ type Schedule struct {
 	// DataDir is the replica's data directory. If Dir is on the same volume, backups leave room for the replica.
 	DataDir string
 
-	free *func() int64 // replaces the measurement of free space in tests; a pointer keeps the type comparable
+	freeBytes func() int64 // replaces the measurement of free space in tests
 
 	filesMu sync.Mutex // held while files in Dir are listed or changed; guards owner and loggedForeign
 	// owner identifies the replica while Node cannot, because it has not started.

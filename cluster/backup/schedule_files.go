@@ -93,9 +93,7 @@ func (s *Schedule) isForeign(name string) bool {
 	if err != nil {
 		return !errors.Is(err, ErrFormat)
 	}
-	node, hasIdentity := s.Node.(identified)
-	return hasIdentity && header.ClusterID != "" &&
-		header.ClusterID != cmp.Or(node.Identity().ClusterID, s.owner.ClusterID)
+	return header.ClusterID != "" && header.ClusterID != cmp.Or(s.Node.Identity().ClusterID, s.owner.ClusterID)
 }
 
 // isFutureDated reports whether a creation time is more than one interval in the future, which means that the clock

@@ -27,8 +27,8 @@ func (s *Schedule) spaceLimits(size int64) (required, wanted int64) {
 
 // freeSpace returns the free bytes in the backup directory.
 func (s *Schedule) freeSpace() (int64, error) {
-	if s.free != nil {
-		return (*s.free)(), nil
+	if s.freeBytes != nil {
+		return s.freeBytes(), nil
 	}
 	return diskspace.Free(s.Dir)
 }

@@ -25,8 +25,8 @@ func scheduleOnVolume(t *testing.T, capacity *int64) (s *Schedule, files func() 
 	}
 	return &Schedule{
 		Dir: dir, DataDir: t.TempDir(), Every: time.Hour, Keep: 24, Logger: hclog.NewNullLogger(),
-		Node: &fakeSource{snapshot: goldenSnapshot(t), clusterID: "c"},
-		free: new(func() int64 { return *capacity - int64(len(files()))*fileCost }),
+		Node:      &fakeSource{snapshot: goldenSnapshot(t), clusterID: "c"},
+		freeBytes: func() int64 { return *capacity - int64(len(files()))*fileCost },
 	}, files
 }
 
@@ -82,7 +82,7 @@ func TestSchedule_MakeRoomBeforeTheNodeStarts(t *testing.T) {
 		capacity = 7 * fileCost
 		restarted := &Schedule{
 			Dir: s.Dir, DataDir: s.DataDir, Every: s.Every, Keep: s.Keep, Node: cluster.New(), Logger: s.Logger,
-			free: s.free,
+			freeBytes: s.freeBytes,
 		}
 		restarted.MakeRoom(cluster.Identity{NodeID: "n1", ClusterID: "another"})
 		if got := files(); len(got) != 6 {

@@ -13,16 +13,11 @@ import (
 type Source interface {
 	// NodeID returns the replica's ID, or "" while the replica is starting and its ID is not known yet.
 	NodeID() string
+	// Identity returns the IDs of the replica and its cluster. Unknown fields are empty.
+	Identity() cluster.Identity
 	// Backup returns a snapshot of the replica's current state.
 	Backup(ctx context.Context) (*cluster.Backup, error)
 }
-
-// identified is the optional interface of a Source that knows its cluster.
-type identified interface {
-	Identity() cluster.Identity
-}
-
-var _ identified = (*cluster.Node)(nil)
 
 // Stream is a backup in progress. Reading the stream yields the header and then the snapshot.
 type Stream struct {

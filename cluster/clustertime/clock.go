@@ -4,7 +4,7 @@
 // voters are all ahead of it or all behind it, and then only as far as the nearest of them. With all voters present,
 // that is the median. A minority of wrong clocks cannot move it, whichever replica leads.
 //
-// The package does no I/O. Package cluster collects the samples, and everybody else calls Of.
+// The package does no I/O. Package cluster collects the samples, and other components get the Clock as an option.
 package clustertime
 
 import (
@@ -54,19 +54,6 @@ func (l *timeline) at(local time.Time) time.Time {
 // New returns a Clock that shows the given wall clock until it is synchronized.
 func New(wall func() time.Time) *Clock {
 	return &Clock{wall: wall, synced: make(chan struct{})}
-}
-
-// Source is an optional interface of a log or a leader. *cluster.Node implements it, and so must a wrapper of one.
-type Source interface {
-	Clock() *Clock
-}
-
-// Of returns the Clock of a Source. For any other value, such as a test's fake log, it returns nil.
-func Of(node any) *Clock {
-	if n, ok := node.(Source); ok {
-		return n.Clock()
-	}
-	return nil
 }
 
 // Now returns the cluster time. It steps when a majority of the clocks does, so it is no substitute for the monotonic

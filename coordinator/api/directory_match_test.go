@@ -18,6 +18,8 @@ import (
 // fixedEngines is a fake engine index that returns the same matches for every prompt.
 type fixedEngines []routers.PrefixMatch
 
+func (fixedEngines) Holdings(*string) []routers.Holding { return nil }
+
 func (e fixedEngines) Find(_ *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	return append(into, e...)
 }

@@ -79,8 +79,7 @@ func (s *Server) purgedInEngines(filter purge.Filter) (warnings []purge.Finding)
 	if keys := s.opts.State.Registry().Totals().Keys; keys > 0 {
 		warnings = append(warnings, purge.Finding{Reason: purge.InProcessEngines, Keys: keys})
 	}
-	engines, ok := s.opts.Engines.(routers.TenantIndex)
-	if !ok {
+	if s.opts.Engines == nil {
 		return warnings
 	}
 	var salt *string
@@ -88,7 +87,7 @@ func (s *Server) purgedInEngines(filter purge.Filter) (warnings []purge.Finding)
 		salt = &filter.Salt
 	}
 	pods := s.opts.PodMap()
-	for _, holding := range engines.Holdings(salt) {
+	for _, holding := range s.opts.Engines.Holdings(salt) {
 		engine := []routers.EnginePrefix{{Pod: holding.Pod, Model: holding.Model}}
 		pods.AssignServers(engine)
 		if filter.Model == "" || pods.MayRunModel(&engine[0], filter.Model) {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // withExpiringServers runs a test with three replicas that expire servers, and with a registered server for each ID.
@@ -68,7 +69,7 @@ func TestVanished_IncludesServersThatDoNotReturnAfterARestore(t *testing.T) {
 	withExpiringServers(t, []string{"a", "b", "c"}, func(m *moveFixture) {
 		m.keepAlive(10, "a", "b", "c")
 		for _, r := range m.all {
-			r.dir.MarkRestored()
+			r.dir.MarkRestored(registry.NewestLevel)
 		}
 		m.keepAlive(20)
 		m.wantVanished("after the restore", "a", "b", "c")

@@ -18,25 +18,23 @@ const (
 )
 
 // ReadL1Counters returns the counters of a server's L1, in total and for one tenant.
-func ReadL1Counters(
-	ctx context.Context, client *Client, server directory.Server, salt string,
-) (plan.L1Counters, error) {
+func (c *Client) ReadL1Counters(ctx context.Context, server directory.Server, salt string) (plan.L1Counters, error) {
 	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
 	defer cancel()
-	var c plan.L1Counters
+	var counters plan.L1Counters
 	var exported bool
-	_, err := client.Metrics(ctx, server, func(line []byte) error {
+	_, err := c.Metrics(ctx, server, func(line []byte) error {
 		name := line[:max(bytes.IndexAny(line, "{ \t"), 0)]
 		var total, tenant *int64
 		switch string(name) {
 		case l1WritesMetric:
-			total = &c.All.Written
-			tenant = &c.Tenant.Written
+			total = &counters.All.Written
+			tenant = &counters.Tenant.Written
 		case l1RemovalsMetric:
-			total = &c.All.Removed
-			tenant = &c.Tenant.Removed
+			total = &counters.All.Removed
+			tenant = &counters.Tenant.Removed
 		case DroppedEventsMetric:
-			total = &c.DroppedEvents
+			total = &counters.DroppedEvents
 			exported = true
 		default:
 			return nil
@@ -57,5 +55,5 @@ func ReadL1Counters(
 	if !exported {
 		return plan.L1Counters{}, errorf(Refused, "/metrics lacks LMCache's counters")
 	}
-	return c, nil
+	return counters, nil
 }

@@ -13,7 +13,7 @@ import (
 func readCountersFrom(t *testing.T, handler http.HandlerFunc, salt string) (plan.L1Counters, error) {
 	c := New("", nil)
 	defer c.Close()
-	return ReadL1Counters(t.Context(), c, newHTTPMock(t, "mp-0", handler).Server, salt)
+	return c.ReadL1Counters(t.Context(), newHTTPMock(t, "mp-0", handler).Server, salt)
 }
 
 func TestReadL1Counters(t *testing.T) {

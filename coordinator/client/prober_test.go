@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/p2p"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // probedFleet is a directory and a transport whose responses a test can change.
@@ -152,7 +153,7 @@ func TestProber_IgnoresABriefOutage(t *testing.T) {
 
 func TestProber_SendsNothingToRestoredServersUntilTheyRegister(t *testing.T) {
 	withProbedFleet(t, 2, func(t *testing.T, f *probedFleet) {
-		f.dir.MarkRestored() // as after a restore
+		f.dir.MarkRestored(registry.NewestLevel) // as after a restore
 		time.Sleep(5 * time.Minute)
 		if _, concurrent := f.counts(""); concurrent > 0 || f.prober.Result("mp-0") != (ProbeResult{}) {
 			t.Errorf("got requests or the result %+v, want neither", f.prober.Result("mp-0"))

@@ -34,7 +34,7 @@ func TestFootprints_CountsOnlyConfirmedCopies(t *testing.T) {
 			"b has an event gap": {
 				invalidate: func(d *Directory) { store(d, "b", 3, otherCopy.tier, otherCopy.shared) },
 			},
-			"the state is restored": {invalidate: (*Directory).MarkRestored},
+			"the state is restored": {invalidate: func(d *Directory) { d.MarkRestored(registry.NewestLevel) }},
 			"a belongs to a multi-node engine": {
 				invalidate: func(d *Directory) { d.SetMultiNode(map[string]bool{"a": true}) },
 			},

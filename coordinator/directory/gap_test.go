@@ -1,6 +1,10 @@
 package directory
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
 
 // newDirectoryWithGap returns a directory in which "i1" holds the chunks 1 and 3 and has a gap, and the repair that
 // replaces chunk 1 with chunk 2 and closes the gap.
@@ -40,7 +44,7 @@ func TestRepairL1_KeepsTheGapIfAnythingHasChanged(t *testing.T) {
 		"a new process":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(process(200).batch(3), timeZero) },
 		"a new registration": func(d *Directory, _ *L1Repair) { d.Register(newRegistration("i1", 2), noChunkSize) },
 		"a deregistration":   func(d *Directory, _ *L1Repair) { d.Deregister("i1", anyRegistration, timeZero) },
-		"a restore":          func(d *Directory, _ *L1Repair) { d.MarkRestored() },
+		"a restore":          func(d *Directory, _ *L1Repair) { d.MarkRestored(registry.NewestLevel) },
 		"a new chunk size":   func(d *Directory, _ *L1Repair) { d.ChangeChunkSize(8, true) },
 		"another key count":  func(_ *Directory, r *L1Repair) { r.ResidentKeys++ },
 	} {

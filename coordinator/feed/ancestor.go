@@ -7,9 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
-var _ routers.AncestorSource = (*Feed)(nil)
-
-// Ancestor implements routers.AncestorSource. It returns the parent and the token count of a chunk, and whether a
+// Ancestor implements routers.Source. It returns the parent and the token count of a chunk, and whether a
 // shared L2 pool that all of the given servers mount holds the chunk. It returns false if the prefix store does not
 // know the chunk or its parent.
 func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor, bool) {

@@ -43,7 +43,7 @@ type Feed struct {
 
 var (
 	_ routers.PrefixExtender = (*Feed)(nil)
-	_ routers.LazySource     = (*Feed)(nil)
+	_ routers.Source         = (*Feed)(nil)
 )
 
 // New returns a Feed. If o.HashAlgorithm is set, New also configures the directory's prefix store with it.
@@ -90,7 +90,7 @@ func (f *Feed) Learn(parent string, tokens []uint32) (hash string) {
 	return string(f.directory.Prefixes().Learn([]byte(parent), tokens))
 }
 
-// TokenIDs implements routers.LazySource. It returns the token IDs of a chunk from the prefix store, and may read from
+// TokenIDs implements routers.Source. It returns the token IDs of a chunk from the prefix store, and may read from
 // disk. If they are missing, it returns false and makes the subscription rescan the directory, which retracts the
 // chunk.
 func (f *Feed) TokenIDs(id routers.ChunkID) (routers.PackedTokens, bool) {

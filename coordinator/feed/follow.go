@@ -27,7 +27,7 @@ const (
 	minNamespacesToPrune = 64
 )
 
-// FollowPlacements implements routers.LazySource. It calls update with the copies of all cached chunks, and then with
+// FollowPlacements implements routers.Source. It calls update with the copies of all cached chunks, and then with
 // every change, until ctx ends. A chunk without copies is a retraction. update must not retain the slice. A directory
 // supports one subscriber at a time.
 //

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestFollow_PublishesNothingForUnverifiedServer(t *testing.T) {
@@ -27,7 +28,7 @@ func TestFollow_PublishesNothingForUnverifiedServer(t *testing.T) {
 		})
 	}
 	awaitServers("a", "b")
-	f.MarkRestored()
+	f.MarkRestored(registry.NewestLevel)
 	f.NotifyWatcher()
 	awaitServers()
 	f.register("b")

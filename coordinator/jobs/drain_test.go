@@ -277,7 +277,7 @@ func TestDrain_DoesNotWaitForEngineOfTargetThatOnlyRegisteredAgain(t *testing.T)
 	withFleet(t, 3, withCapacities(10_000, 100, 10_000), func(f *fleet) {
 		f.Server(2).SetConnected(false)
 		f.onServer(0).store(promptRange(1, 50))
-		f.Directory().MarkRestored()
+		f.Directory().MarkRestored(registry.NewestLevel)
 		for i := range 3 {
 			f.Server(i).Expire()
 		}

@@ -10,7 +10,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
@@ -53,7 +52,7 @@ func (s *session) run(ctx context.Context) (err error) {
 	s.opts.Logger.Info("reading cache events from Kafka", "topic", s.opts.Topic, "partitions", len(immediate),
 		"deferred_partitions", len(deferred))
 
-	s.queue = outbox.New(outbox.Options{Log: leaderLog{s.opts.Log}, Directory: s.opts.Directory,
+	s.queue = outbox.New(outbox.Options{Log: leaderLog{s.opts.Log}, Clock: s.opts.Clock, Directory: s.opts.Directory,
 		TokenMemory: s.opts.TokenMemory, MaxBytes: maxQueuedBytes, Logger: s.opts.Logger})
 	reading, stop := context.WithCancel(ctx)
 	var all panics.Group
@@ -151,9 +150,6 @@ type partition struct {
 
 // leaderLog adapts Log to outbox.Log without forwarding to the leader, so a deposed leader's entries are rejected.
 type leaderLog struct{ Log }
-
-// Clock passes on the cluster time of the log.
-func (l leaderLog) Clock() *clustertime.Clock { return clustertime.Of(l.Log) }
 
 func (l leaderLog) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	return l.Propose(ctx, entry)

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/vanished"
@@ -133,5 +132,5 @@ func (t *Tracker) expireTimedOut(ctx context.Context) error {
 
 // now returns the cluster time.
 func (t *Tracker) now() registry.Micros {
-	return registry.Micros(clustertime.Of(t.opts.Log).Now().UnixMicro())
+	return registry.Micros(t.opts.Clock.Now().UnixMicro())
 }

@@ -117,7 +117,7 @@ func (t *Tracker) probePeer(ctx context.Context, server directory.Server) p2p.Pr
 	if loopback.IsRemote(server.Annotations().From, server.IP) {
 		return p2p.Unresponsive // The address may not be the server's.
 	}
-	if t.portAccepts(ctx, server.LookupAddress()) {
+	if t.opts.PortAccepts(ctx, server.LookupAddress()) {
 		return p2p.Unresponsive
 	}
 	return p2p.Closed

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/coordinator/departure"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -46,6 +47,8 @@ type Options struct {
 	Log       Log
 	Leader    Leader
 	Directory *directory.Directory
+	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
+	Clock *clustertime.Clock
 	// Departures has the P2P servers that are shutting down. Optional.
 	Departures *departure.Board
 	// Timeout is the time without a heartbeat or cache event after which a server expires. The default is 30 s, as
@@ -54,6 +57,8 @@ type Options struct {
 	// CheckInterval is how often the leader checks for servers that have timed out. If it is not positive, servers
 	// never expire.
 	CheckInterval time.Duration
+	// PortAccepts reports whether a server's P2P port accepts connections. The default dials it.
+	PortAccepts func(ctx context.Context, address string) bool
 	// Logger receives log messages. By default, they are discarded.
 	Logger hclog.Logger
 }
@@ -64,8 +69,6 @@ type Options struct {
 type Tracker struct {
 	// responds is the function of SetProbe, or nil.
 	responds func(context.Context, directory.Server) bool
-	// portAccepts is the function of SetPortProbe.
-	portAccepts func(ctx context.Context, address string) bool
 	// Checks counts the leader's checks for servers that have timed out.
 	Checks loopstats.Loop
 
@@ -82,17 +85,13 @@ func New(o Options) *Tracker {
 	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
 	o.Departures = cmp.Or(o.Departures, new(departure.Board))
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
+	if o.PortAccepts == nil {
+		o.PortAccepts = p2p.Accepts
+	}
 	t := &Tracker{opts: o, directory: o.Directory, Checks: loopstats.Loop{Interval: max(o.CheckInterval, 0)}}
-	t.portAccepts = p2p.Accepts
 	t.unreported.Merge = func(_, newer uint64) uint64 { return newer }
 	t.lastSeen.reset()
 	return t
-}
-
-// SetPortProbe replaces the function that reports whether a server's P2P port accepts connections. The default dials
-// it. Call SetPortProbe before Serve.
-func (t *Tracker) SetPortProbe(accepts func(ctx context.Context, address string) bool) {
-	t.portAccepts = accepts
 }
 
 // RecordHeartbeat records that a registered server is alive. The leader receives the heartbeat with the next report.

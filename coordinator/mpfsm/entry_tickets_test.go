@@ -179,7 +179,7 @@ func TestTicket_InvalidatedWriteChangesNothing(t *testing.T) {
 			}
 		}, ErrTicketExpired},
 		"restored": {func(r *replica) {
-			r.plane.DoubtAtLevel(registry.NewestLevel)
+			r.plane.Doubt(registry.NewestLevel)
 			r.plane.Directory.IssueTicket(1000) // reuses the number
 		}, ErrTicketExpired},
 		"first engine attached": {func(r *replica) { r.apply(EncodeBindChunkSize(256)) }, ErrWriteConflict},

@@ -3,13 +3,10 @@ package mpfsm
 import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/jobview"
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-var _ fsm.OperationSource = Plane{}
-
-// Operation returns a job as an operation. It is part of fsm.OperationSource.
+// Operation returns a job as an operation. It is part of fsm.Plane.
 func (p Plane) Operation(id string) (registry.Event, bool) {
 	job, known := p.Directory.Job(id)
 	if !known {
@@ -18,7 +15,7 @@ func (p Plane) Operation(id string) (registry.Event, bool) {
 	return jobview.Event(&job), true
 }
 
-// Operations returns the newest jobs that match a filter. It is part of fsm.OperationSource.
+// Operations returns the newest jobs that match a filter. It is part of fsm.Plane.
 func (p Plane) Operations(filter registry.EventFilter, limit int) []registry.Event {
 	jobs := p.Directory.NewestJobs(func(j *directory.Job) bool {
 		return (filter.Kind == "" || filter.Kind == j.Kind) && (filter.State == "" || filter.State == jobview.State(j))

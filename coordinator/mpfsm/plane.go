@@ -121,11 +121,7 @@ func encode(t fsm.Type, version int, e entry) []byte {
 // snapshots.
 type Plane struct{ Directory *directory.Directory }
 
-var (
-	_ fsm.Plane          = Plane{}
-	_ fsm.Leveled        = Plane{}
-	_ fsm.LeveledDoubter = Plane{}
-)
+var _ fsm.Plane = Plane{}
 
 // Number implements fsm.Plane.
 func (Plane) Number() uint8 { return Number }
@@ -133,7 +129,7 @@ func (Plane) Number() uint8 { return Number }
 // Newest implements fsm.Plane. It returns the newest version of an entry type, or 0 for an unknown type.
 func (Plane) Newest(t fsm.Type) uint8 { return entryTypes[t].newest }
 
-// Since implements fsm.Leveled. It returns the lowest format level at which an entry version may be written.
+// Since implements fsm.Plane. It returns the lowest format level at which an entry version may be written.
 func (Plane) Since(_ fsm.Type, v uint8) int {
 	switch v {
 	case version2:
@@ -159,15 +155,8 @@ func (Plane) Decode(t fsm.Type, version uint8, c *codec.Reader) any {
 
 // Doubt implements fsm.Plane. It marks the state as restored from a backup: events may be missing, and all write
 // tickets are invalid.
-func (p Plane) Doubt() {
-	p.Directory.MarkRestored()
-	p.Directory.RevokeTickets()
-}
-
-// DoubtAtLevel is called by the state machine instead of Doubt. The effect depends on the format level,
-// and a directory that replays a log offline has no other way to learn it.
-func (p Plane) DoubtAtLevel(level int) {
-	p.Directory.MarkRestoredAtLevel(level)
+func (p Plane) Doubt(level int) {
+	p.Directory.MarkRestored(level)
 	p.Directory.RevokeTickets()
 }
 

@@ -13,11 +13,6 @@ import (
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
 )
 
-var (
-	_ statecheck.Hasher   = (*captured)(nil)
-	_ statecheck.Redactor = (*captured)(nil)
-)
-
 // HashContents implements statecheck.Hasher. It covers what Digest covers, but reads the placements themselves.
 func (s *captured) HashContents(ctx context.Context) statecheck.Digest {
 	digest := s.Digest()

@@ -18,12 +18,12 @@ import (
 // checkDigest returns the digest that a consistency check compares.
 func (r *replica) checkDigest(t *testing.T) statecheck.Digest {
 	t.Helper()
-	state, err := r.Snapshot()
+	state, err := r.Capture()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer state.Release()
-	return state.(statecheck.Hasher).HashContents(t.Context())
+	return state.HashContents(t.Context())
 }
 
 // Builds of one scheme compare their digests. If this test fails, increase statecheck.Scheme, and add the new sum.
@@ -69,7 +69,7 @@ func TestOmitTokenIDs(t *testing.T) {
 		}
 
 		state := p.Capture()
-		state.(statecheck.Redactor).OmitTokenIDs()
+		state.OmitTokenIDs()
 		loader, saved := newPrefixPlane(t, level).Loader(), []byte(nil)
 		for part := range state.Parts() {
 			saved = append(saved, part...)

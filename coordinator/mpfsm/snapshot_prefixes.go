@@ -33,12 +33,7 @@ var prefixStoreSection = optionalSection{
 
 func prefixStoreFields(f *codec.Fields, w *directory.FullState) { f.Flags(&w.PrefixStoreOnly) }
 
-var (
-	_ companion.State  = (*captured)(nil)
-	_ companion.Loader = (*loader)(nil)
-)
-
-// UseCompanion implements companion.State. The snapshot then refers to the prefix store's file for token IDs.
+// UseCompanion implements fsm.PlaneState. The snapshot then refers to the prefix store's file for token IDs.
 func (s *captured) UseCompanion() companion.Writer {
 	store := s.prefixes
 	if !s.fullState().PrefixStoreOnly || !store.IsDurable() {
@@ -48,7 +43,7 @@ func (s *captured) UseCompanion() companion.Writer {
 	return store.WriteCheckpoint
 }
 
-// LoadCompanion implements companion.Loader.
+// LoadCompanion implements fsm.PlaneLoader.
 func (l *loader) LoadCompanion(snapshot string) error {
 	return l.target.Prefixes().LoadCheckpoint(snapshot)
 }

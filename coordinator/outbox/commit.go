@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -144,7 +143,7 @@ func (o *Outbox) submit(ctx context.Context, parts []*part) (cluster.Applied, er
 	var entry []byte
 	began := time.Now()
 	attempt := func(ctx context.Context) (cluster.Applied, error) {
-		if !clustertime.Of(o.opts.Log).Synced() { // The entry's time decides which chunks count as recently used.
+		if !o.opts.Clock.Synced() { // The entry's time decides which chunks count as recently used.
 			return cluster.Applied{}, cluster.ErrNoLeader
 		}
 		if entry == nil {

@@ -5,7 +5,6 @@ import (
 	"maps"
 	"time"
 
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/disks"
@@ -13,19 +12,11 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
-// pathLister asks an MP server for the directories of its disks. *servers.Client implements it. If Options.Servers does
-// not, disks are not tracked.
-type pathLister interface {
-	DiskPaths(ctx context.Context, server directory.Server) (map[string][]string, error)
-}
-
-var _ pathLister = (*servers.Client)(nil)
-
 // trackDisks runs a disks.Tracker until ctx ends.
-func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
+func (h *Healer) trackDisks(ctx context.Context) {
 	tracker := disks.NewTracker(h.opts.Directory, h.opts.Logger)
 	for backoff.Sleep(ctx, disks.Interval) {
-		entries, ask := tracker.Step(time.Now(), clustertime.Of(h.opts.Log).Now())
+		entries, ask := tracker.Step(time.Now(), h.opts.Clock.Now())
 		for _, entry := range entries {
 			if _, err := h.commit(ctx, entry); err != nil && ctx.Err() == nil {
 				h.warnings.Log(h.opts.Logger.Warn, "disks", "cannot record the stores of MP servers; will retry",
@@ -36,7 +27,7 @@ func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
 		errs := make([]error, len(ask))
 		var requests panics.Group
 		for i, server := range ask {
-			requests.Go(func() { paths[i], errs[i] = h.locateAdapters(ctx, lister, server) })
+			requests.Go(func() { paths[i], errs[i] = h.locateAdapters(ctx, server) })
 		}
 		requests.Wait()
 		for i, server := range ask {
@@ -46,11 +37,10 @@ func (h *Healer) trackDisks(ctx context.Context, lister pathLister) {
 }
 
 // locateAdapters returns the location of each of a server's L2 adapters, by type. It is empty if the adapter has none.
-func (h *Healer) locateAdapters(ctx context.Context, lister pathLister,
-	server directory.Server) (map[string][]string, error) {
+func (h *Healer) locateAdapters(ctx context.Context, server directory.Server) (map[string][]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
 	defer cancel()
-	reported, err := lister.DiskPaths(ctx, server)
+	reported, err := h.opts.Servers.DiskPaths(ctx, server)
 	if err != nil {
 		return nil, err
 	}

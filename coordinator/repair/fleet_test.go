@@ -78,7 +78,7 @@ func (f *fleet) newBucket() simulation.Store { return f.NewStore("s3", 0) }
 func (f *fleet) startHealer() {
 	f.Run(reportTime)
 	f.StartHealer(func(o *repair.Options) {
-		o.Log, o.Servers = faultyLog{o.Log, f}, faultyServers{o.Servers.(simulation.HealerServers), f}
+		o.Log, o.Servers = faultyLog{o.Log, f}, faultyServers{o.Servers, f}
 	})
 }
 
@@ -157,7 +157,7 @@ func (l faultyLog) Propose(ctx context.Context, entry []byte) (cluster.Applied, 
 }
 
 type faultyServers struct {
-	simulation.HealerServers
+	repair.Servers
 	f *fleet
 }
 
@@ -174,7 +174,7 @@ func (s faultyServers) Adapters(ctx context.Context, of directory.Server) ([]str
 	if err := s.admit(ctx, of); err != nil {
 		return nil, err
 	}
-	return s.HealerServers.Adapters(ctx, of)
+	return s.Servers.Adapters(ctx, of)
 }
 
 func (s faultyServers) DiskPaths(ctx context.Context, of directory.Server) (map[string][]string, error) {
@@ -184,7 +184,7 @@ func (s faultyServers) DiskPaths(ctx context.Context, of directory.Server) (map[
 	if s.f.hidesLocations {
 		return nil, errBusy
 	}
-	return s.HealerServers.DiskPaths(ctx, of)
+	return s.Servers.DiskPaths(ctx, of)
 }
 
 func (s faultyServers) List(ctx context.Context, from directory.Server, adapter, token string,
@@ -193,7 +193,7 @@ func (s faultyServers) List(ctx context.Context, from directory.Server, adapter,
 		return servers.Page{}, err
 	}
 	s.f.pages[from.ID]++
-	page, err := s.HealerServers.List(ctx, from, adapter, token, min(size, pageKeys))
+	page, err := s.Servers.List(ctx, from, adapter, token, min(size, pageKeys))
 	if err == nil && s.f.onPage != nil {
 		s.f.onPage(&page)
 	}

@@ -8,8 +8,10 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/loopstats"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/repair/l1repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/spelling"
@@ -27,6 +29,8 @@ type Log = cluster.Log
 type Servers interface {
 	// Adapters returns the type, such as "fs" or "s3", of each of a server's L2 adapters.
 	Adapters(ctx context.Context, of directory.Server) (types []string, err error)
+	// DiskPaths returns the locations of a server's L2 adapters, by type.
+	DiskPaths(ctx context.Context, of directory.Server) (map[string][]string, error)
 	// List returns at most size keys from a server's first adapter of a type. token is the Next token of the previous
 	// page, or empty for the first.
 	List(ctx context.Context, from directory.Server, adapter, token string, size int) (servers.Page, error)
@@ -36,6 +40,8 @@ type Servers interface {
 type L1Servers interface {
 	// CountL1 returns the key counts from a server's GET /status.
 	CountL1(ctx context.Context, server directory.Server) (servers.L1Census, error)
+	// ReadL1Counters returns the counters of a server's L1, in total and for one tenant.
+	ReadL1Counters(ctx context.Context, server directory.Server, salt string) (plan.L1Counters, error)
 	// ProbeL1 prefetches a prompt, and reports whether the server then had all of its keys in L1.
 	ProbeL1(ctx context.Context, server directory.Server, p servers.Prompt) (foundAll bool, err error)
 }
@@ -45,6 +51,8 @@ type Options struct {
 	Log       Log
 	Servers   Servers
 	Directory *directory.Directory
+	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
+	Clock *clustertime.Clock
 	// Panics contains the panics of repairs. If it is nil, as in simulations, a panic ends the process.
 	Panics *panics.Guard
 	// Logger defaults to a logger that discards all messages.
@@ -103,11 +111,7 @@ func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 	if repairsL1 {
 		tasks.Go(func() { h.repairL1(ctx, inbox) })
 	}
-	if lister, ok := h.opts.Servers.(pathLister); ok {
-		tasks.Go(func() {
-			h.keepRunning(ctx, "disk tracking", func(ctx context.Context) { h.trackDisks(ctx, lister) })
-		})
-	}
+	tasks.Go(func() { h.keepRunning(ctx, "disk tracking", h.trackDisks) })
 	h.repairPools(ctx, term)
 	return nil
 }

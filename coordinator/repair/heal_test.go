@@ -57,6 +57,10 @@ func (unreachable emptyStores) Adapters(_ context.Context, of directory.Server) 
 	return nil, nil
 }
 
+func (emptyStores) DiskPaths(context.Context, directory.Server) (map[string][]string, error) {
+	return nil, errors.New("not supported")
+}
+
 func (emptyStores) List(_ context.Context, _ directory.Server, adapter, _ string, _ int) (servers.Page, error) {
 	time.Sleep(200 * time.Millisecond)
 	if adapter != "s3" {
@@ -103,7 +107,7 @@ const (
 )
 
 // hangingServers never respond, except that hangsOnListing returns its adapters.
-type hangingServers struct{}
+type hangingServers struct{ Servers }
 
 func (hangingServers) Adapters(ctx context.Context, of directory.Server) ([]string, error) {
 	if of.ID == hangsOnListing {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/repair/l1repair"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -24,11 +23,9 @@ func (h *Healer) repairL1(ctx context.Context, inbox *l1repair.Inbox) {
 			a.FoundAll = foundAll
 			a.Err = planError(err)
 		case *plan.ReadCounters:
-			if c, ok := h.opts.L1Servers.(*servers.Client); ok { // The released interface has no method for this.
-				counters, err := client.ReadL1Counters(ctx, c, a.Server, a.Salt)
-				a.Counters = counters
-				a.Err = planError(err)
-			}
+			counters, err := h.opts.L1Servers.ReadL1Counters(ctx, a.Server, a.Salt)
+			a.Counters = counters
+			a.Err = planError(err)
 		case *plan.AwaitBatch:
 			select {
 			case <-inbox.Arrived():

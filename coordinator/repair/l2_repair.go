@@ -10,7 +10,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/keybatch"
@@ -402,7 +401,7 @@ func (r *poolRepair) flush(ctx context.Context, step directory.RepairStep) error
 		// needs the time at which each object was written, which a listing does not provide.
 		entry.Scan = true
 		r.pendingElsewhere = false
-		entry.Now = clustertime.Of(r.healer.opts.Log).Now().UnixMilli()
+		entry.Now = r.healer.opts.Clock.Now().UnixMilli()
 		entry.WrittenAt = slices.Repeat([]int64{entry.Now}, len(entry.Runs))
 	}
 	result, err := r.healer.commitPoolStep(ctx, entry)

@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/testutil"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // injectFaults makes some requests hang, fail or return nonsense, and hides the outcome of some proposals.
@@ -314,7 +315,7 @@ func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
 			requests.Add(1)
 			return nil
 		}
-		f.Directory().MarkRestored()
+		f.Directory().MarkRestored(registry.NewestLevel)
 		f.startHealer()
 		f.Run(10 * time.Minute)
 		if requests.Load() > 0 || f.indexed() != 10 {

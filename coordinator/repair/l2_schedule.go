@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/storage/pools"
@@ -107,7 +106,7 @@ func (s *poolScheduler) repairDuePools(ctx context.Context) (stopped bool) {
 // bucket, because they may turn out to belong to another pool.
 func (h *Healer) listersOf(pool directory.Pool) []directory.Server {
 	d := h.opts.Directory
-	now := clustertime.Of(h.opts.Log).Now()
+	now := h.opts.Clock.Now()
 	return slices.DeleteFunc(d.MountingServers(pool), func(server directory.Server) bool {
 		return d.Layout() != nil && pools.IsLocating(d, server, now)
 	})

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
@@ -50,7 +49,7 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 		Policies:  c.policies,
 		Inherited: inherited,
 		ClusterTime: func(time.Time) (time.Time, bool) {
-			synced := clustertime.Of(c.opts.Log).Synced()
+			synced := c.opts.Clock.Synced()
 			return c.opts.Now(), synced
 		},
 		OnReport: func(pools []l2policy.PoolReport) { c.storage.pools.Store(&pools) },

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
@@ -19,7 +18,7 @@ const leaseCheckInterval = 100 * time.Millisecond
 // pins. It runs until ctx ends and always returns nil.
 func (c *Commander) expireLeases(ctx context.Context, _ uint64) error {
 	for backoff.Sleep(ctx, leaseCheckInterval) {
-		if !clustertime.Of(c.opts.Log).Synced() {
+		if !c.opts.Clock.Synced() {
 			continue
 		}
 		if now := c.opts.Now(); c.opts.Directory.HasExpiredLeases(now.Unix()) {

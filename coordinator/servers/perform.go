@@ -45,7 +45,7 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 	case *plan.ListAdapters:
 		c.performListAdapters(ctx, a)
 	case *plan.ReadCounters:
-		counters, err := client.ReadL1Counters(ctx, c.opts.Client, a.Server, a.Salt)
+		counters, err := c.opts.Client.ReadL1Counters(ctx, a.Server, a.Salt)
 		a.Counters = counters
 		a.Err = planError(err)
 	case *plan.Operation:

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 )
@@ -27,21 +26,9 @@ type storageState struct {
 	dissent atomic.Pointer[map[string]string]
 }
 
-// members gives access to the other replicas; *cluster.Node implements it.
-type members interface {
-	NodeID() string
-	OtherMembers() []string
-	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
-}
-
-var _ members = (*cluster.Node)(nil)
-
 // LocalStorageReport returns this replica's policy and, if it is the leader, the state of eviction.
 func (c *Commander) LocalStorageReport() l2policy.Report {
-	report := l2policy.Report{Policy: c.opts.Eviction.policy()}
-	if node, ok := c.opts.Leader.(members); ok {
-		report.Leader = node.NodeID()
-	}
+	report := l2policy.Report{Policy: c.opts.Eviction.policy(), Leader: c.opts.Leader.NodeID()}
 	if pools := c.storage.pools.Load(); pools != nil {
 		report.Pools = *pools
 	}
@@ -54,7 +41,7 @@ func (c *Commander) LocalStorageReport() l2policy.Report {
 // StorageReport returns the leader's LocalStorageReport. Unless allPools is true, it may omit the pools without a
 // problem. It fails if there is no leader, or if the leader runs version 0.4 or older.
 func (c *Commander) StorageReport(ctx context.Context, allPools bool) (report l2policy.Report, err error) {
-	if c.opts.Leader == nil || c.opts.Leader.IsLeader() {
+	if c.opts.Leader.IsLeader() {
 		return c.LocalStorageReport(), nil
 	}
 	request := []byte(stallsOnly)

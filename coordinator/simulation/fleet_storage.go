@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/repair"
 	"github.com/kvctrl/kvctrl/coordinator/storage/diskscan"
 	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
@@ -99,12 +98,6 @@ func (f *Fleet) StartServer(id, ip string, port int64, options ServerOptions, st
 func (f *Fleet) ConfigureEviction(configure func(*evict.Env)) {
 	f.w.configureEviction = configure
 	f.Elect()
-}
-
-// HealerServers is the type of the repair.Options.Servers of a Fleet.
-type HealerServers interface {
-	repair.Servers
-	DiskPaths(ctx context.Context, of directory.Server) (map[string][]string, error)
 }
 
 // StartHealer begins a new term, from which on the leaders run a repair.Healer. configure can wrap its log and its

@@ -15,13 +15,6 @@ import (
 // This file writes a command's entries. An ordinary command needs two rounds of replication: "created" and "running"
 // share the first, "finished" is the second, and effects join either.
 
-// batchLog is a Log that commits several entries in one round.
-type batchLog interface {
-	ProposeAll(ctx context.Context, entries [][]byte) ([]cluster.Applied, error)
-}
-
-var _ batchLog = (*cluster.Node)(nil)
-
 // createDelay is how long the entry "created" waits for the entry "running".
 const createDelay = 10 * time.Millisecond
 
@@ -57,7 +50,7 @@ func (e *Execution) commit(entries ...[]byte) ([]cluster.Applied, error) {
 	j := e.job
 	applied, err := e.propose(slices.Insert(entries, 0, fsm.EncodeCreateEvent(registry.EventCreate{
 		ID: j.ID, Kind: j.Kind, Source: j.Source, Dest: j.Dest,
-		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: e.term, At: e.accepted, Options: e.options,
+		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: e.term, At: e.accepted, Options: j.Options,
 	})))
 	defer close(c.ended)
 	if len(applied) == 0 {
@@ -106,22 +99,11 @@ func (e *Execution) propose(entries [][]byte) ([]cluster.Applied, error) {
 	}
 }
 
-// proposeAll is cluster.Node.ProposeAll for any Log, and waits for at most Options.LogWait.
-func (r *Runner) proposeAll(ctx context.Context, entries [][]byte) (applied []cluster.Applied, err error) {
+// proposeAll commits entries in one round, and waits for at most Options.LogWait.
+func (r *Runner) proposeAll(ctx context.Context, entries [][]byte) ([]cluster.Applied, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.opts.LogWait)
 	defer cancel()
-	if log, ok := r.opts.Log.(batchLog); ok && len(entries) > 1 {
-		applied, err = log.ProposeAll(ctx, entries)
-	} else {
-		for _, entry := range entries {
-			var one cluster.Applied
-			one, err = r.opts.Log.Propose(ctx, entry)
-			if err != nil {
-				break
-			}
-			applied = append(applied, one)
-		}
-	}
+	applied, err := r.opts.Log.ProposeAll(ctx, entries)
 	if len(applied) > 0 {
 		r.checker.Store(new(applied[0].Checker))
 	}

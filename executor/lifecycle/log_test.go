@@ -17,7 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// roundLog is a batchLog that records its rounds of replication. A round has a letter for each of its entries: c for
+// roundLog is a Log that records its rounds of replication. A round has a letter for each of its entries: c for
 // "created", r for "running", e for effects and f for "finished".
 type roundLog struct {
 	*memlog.Log

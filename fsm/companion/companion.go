@@ -50,16 +50,3 @@ type Source interface {
 // Writer writes the companion file of a snapshot. The data that the companion file refers to is durable when it returns
 // nil.
 type Writer = func(snapshot string, w io.Writer) error
-
-// State is an fsm.PlaneState that can keep its bulk data out of a snapshot.
-type State interface {
-	// UseCompanion removes the bulk data from the state's parts, and returns the writer of the companion file. It
-	// returns nil and changes nothing if the state needs no companion file.
-	UseCompanion() Writer
-}
-
-// Loader is an fsm.PlaneLoader that can read a companion file.
-type Loader interface {
-	// LoadCompanion runs concurrently with Add, and returns before Finish is called.
-	LoadCompanion(snapshot string) error
-}

@@ -69,7 +69,7 @@ type Options struct {
 // Authenticator maps API tokens and API keys to callers. It stores only their SHA-256 hashes.
 type Authenticator struct {
 	tokens   *reload.Value[map[tokenHash]Caller]
-	unhashed *func(name string) // Options.Unhashed, or nil; a pointer keeps the type comparable
+	unhashed func(name string) // Options.Unhashed, or nil
 }
 
 // reloadCheckInterval is the minimum time between two checks of the auth file. Checking on every request would add a
@@ -86,11 +86,7 @@ func New(o Options) (*Authenticator, error) {
 		return nil, err
 	}
 	tokens.Every = reloadCheckInterval
-	a := &Authenticator{tokens: tokens}
-	if o.Unhashed != nil {
-		a.unhashed = &o.Unhashed
-	}
-	return a, nil
+	return &Authenticator{tokens: tokens, unhashed: o.Unhashed}, nil
 }
 
 // ReloadError returns why the auth file cannot be loaded, or nil if its tokens are in effect or a is nil.
@@ -144,7 +140,7 @@ func (a *Authenticator) Authenticate(authorization, apiKey string) (Caller, bool
 		}
 		if b, err := hex.DecodeString(credential); err == nil && len(b) == sha256.Size && a.unhashed != nil {
 			if caller, ok := callers[tokenHash(b)]; ok {
-				(*a.unhashed)(caller.Name)
+				a.unhashed(caller.Name)
 			}
 		}
 	}

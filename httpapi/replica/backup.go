@@ -19,29 +19,11 @@ var codeBadBackup = rest.Define("bad_backup", rest.ErrorClass{Status: http.Statu
 // downloadChunkBytes is the amount of a backup that a client must receive within each WriteTimeout.
 const downloadChunkBytes = 256 << 10
 
-// backupNode is the optional interface of a Node that supports backup and restore. *cluster.Node implements backupNode.
-type backupNode interface {
-	backup.Source
-	ReplaceState(ctx context.Context, snapshot io.Reader) (index uint64, err error)
-}
-
-// backupNode returns the server's Node as a backupNode, or an error for the client if the node is not one.
-func (s *Server) backupNode() (backupNode, error) {
-	if k, ok := s.opts.Node.(backupNode); ok {
-		return k, nil
-	}
-	return nil, &rest.Problem{Code: rest.CodeNotReady, Detail: "this replica does not support backups"}
-}
-
 // handleBackup handles GET /admin/backup by streaming a backup of this replica's state.
 func (s *Server) handleBackup(w http.ResponseWriter, r *http.Request) error {
-	node, err := s.backupNode()
-	if err != nil {
-		return err
-	}
 	ctx, cancel := context.WithTimeout(r.Context(), rest.MaxTimeout)
 	defer cancel()
-	stream, err := backup.Take(ctx, node)
+	stream, err := backup.Take(ctx, s.opts.Node)
 	if err != nil {
 		return err
 	}
@@ -73,10 +55,6 @@ func (s *Server) handleBackup(w http.ResponseWriter, r *http.Request) error {
 
 // handleRestore handles POST /admin/restore, which replaces the cluster's state with the backup in the request body.
 func (s *Server) handleRestore(w http.ResponseWriter, r *http.Request) error {
-	node, err := s.backupNode()
-	if err != nil {
-		return err
-	}
 	clusterID := s.opts.Node.Identity().ClusterID
 	if id, _ := rest.QueryOf(r).Get("replace"); id != clusterID || clusterID == "" {
 		return rest.Problemf(rest.CodeConflict,
@@ -89,7 +67,7 @@ func (s *Server) handleRestore(w http.ResponseWriter, r *http.Request) error {
 	}
 	s.Logger.Warn("replacing the cluster's state from a backup",
 		"from_cluster", header.ClusterID, "created", header.Made, "client", clientName(callerOf(r), r))
-	index, err := node.ReplaceState(r.Context(), body)
+	index, err := s.opts.Node.ReplaceState(r.Context(), body)
 	if err != nil {
 		return restoreError(body, err)
 	}

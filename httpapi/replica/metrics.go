@@ -62,7 +62,7 @@ func (s *Server) takeSample() *metricsSample {
 		rest:           s.Server,
 		node:           n.Status(),
 		counters:       n.Counters(),
-		checks:         s.checkTotals(),
+		checks:         s.opts.Node.CheckTotals(),
 		leading:        n.IsLeader(),
 		partitioned:    s.partitioned(),
 		fsm:            s.opts.State.Stats(),

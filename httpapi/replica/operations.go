@@ -10,7 +10,6 @@ import (
 
 	"github.com/gorilla/mux"
 
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -192,7 +191,7 @@ func (s *Server) handleListOperations(w http.ResponseWriter, r *http.Request) er
 	if summarize {
 		found, response.Evictions = s.summarizedOperations(filter, offset+limit+1)
 	} else {
-		found = s.operations(filter, offset+limit+1)
+		found = s.opts.State.Operations(filter, offset+limit+1)
 	}
 	response.More = len(found) > offset+limit
 	for _, e := range found[min(offset, len(found)):min(offset+limit, len(found))] {
@@ -203,18 +202,7 @@ func (s *Server) handleListOperations(w http.ResponseWriter, r *http.Request) er
 
 // Operation returns an operation of any plane from this replica's own state.
 func (s *Server) Operation(id string) (registry.Event, bool) {
-	if source, ok := s.opts.State.(fsm.OperationSource); ok {
-		return source.Operation(id)
-	}
-	return s.opts.State.Registry().Event(id)
-}
-
-// operations returns the newest operations of all planes that match a filter.
-func (s *Server) operations(filter registry.EventFilter, limit int) []registry.Event {
-	if source, ok := s.opts.State.(fsm.OperationSource); ok {
-		return source.Operations(filter, limit)
-	}
-	return s.opts.State.Registry().Events(filter, limit)
+	return s.opts.State.Operation(id)
 }
 
 // How long a request for an operation waits for this replica to catch up: to prove that there is no such

@@ -18,12 +18,13 @@ const (
 func (s *Server) summarizedOperations(filter registry.EventFilter,
 	limit int) ([]registry.Event, *registry.EvictionSummary) {
 	if filter.Kind != "" && filter.Kind != registry.CommandEvict {
-		return s.operations(filter, limit), nil
+		return s.opts.State.Operations(filter, limit), nil
 	}
 	var found []registry.Event
 	for _, kind := range registry.CommandKinds {
 		if kind != registry.CommandEvict && filter.Kind == "" {
-			found = append(found, s.operations(registry.EventFilter{Kind: kind, State: filter.State}, limit)...)
+			ofKind := registry.EventFilter{Kind: kind, State: filter.State}
+			found = append(found, s.opts.State.Operations(ofKind, limit)...)
 		}
 	}
 	summary := s.opts.State.Registry().SummarizeEvictions(filter.State)

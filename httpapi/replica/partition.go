@@ -7,36 +7,10 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// connectivityReporter is an optional method of a Node. *cluster.Node implements it.
-type connectivityReporter interface {
-	Connectivity() cluster.Connectivity
-}
-
-// lagReporter is an optional method of a Node. *cluster.Node implements it.
-type lagReporter interface {
-	Lagging() error
-}
-
-// connectivity returns the replica's connection to the leader. A Node that does not report it counts as connected.
-func (s *Server) connectivity() cluster.Connectivity {
-	if node, ok := s.opts.Node.(connectivityReporter); ok {
-		return node.Connectivity()
-	}
-	return cluster.Connected
-}
-
-func (s *Server) partitioned() bool { return s.connectivity() == cluster.Partitioned }
-
-// lagging returns an error if this replica is far behind a live leader.
-func (s *Server) lagging() error {
-	if node, ok := s.opts.Node.(lagReporter); ok {
-		return node.Lagging()
-	}
-	return nil
-}
+func (s *Server) partitioned() bool { return s.opts.Node.Connectivity() == cluster.Partitioned }
 
 // shedsClients reports whether clients should move to another replica.
-func (s *Server) shedsClients() bool { return s.partitioned() || s.lagging() != nil }
+func (s *Server) shedsClients() bool { return s.partitioned() || s.opts.Node.Lagging() != nil }
 
 // CheckNotPartitioned returns a 503 error if this replica is cut off from the rest of its cluster. Handlers call it
 // for requests that are useful only if they reach the leader.
@@ -67,10 +41,10 @@ func (s *Server) servingz(w http.ResponseWriter, r *http.Request) error {
 	if err := s.CheckNotPartitioned(); err != nil {
 		return err
 	}
-	if err := s.lagging(); err != nil {
+	if err := s.opts.Node.Lagging(); err != nil {
 		return &rest.Problem{Code: rest.CodeNotReady, Detail: err.Error()}
 	}
-	if requireLeader && s.connectivity() == cluster.Leaderless {
+	if requireLeader && s.opts.Node.Connectivity() == cluster.Leaderless {
 		return &rest.Problem{Code: rest.CodeNoLeader, Detail: "this replica has had no leader for several seconds"}
 	}
 	return s.WriteJSON(w, http.StatusOK, map[string]string{"status": "serving"})

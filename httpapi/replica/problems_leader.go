@@ -45,13 +45,9 @@ func (s *Server) reportLeaderProblems(context.Context, struct{}) (findings []Fin
 
 // fetchLeaderProblems renews a follower's copy of the leader's findings. A leader of an earlier release has none.
 func (s *Server) fetchLeaderProblems(ctx context.Context) {
-	leader, ok := s.opts.Node.(leaderrpc.Leader)
-	if !ok {
-		return
-	}
 	ctx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
 	defer cancel()
-	response, err := leader.AskLeader(ctx, leaderProblemsPath, []byte("{}"))
+	response, err := s.opts.Node.AskLeader(ctx, leaderProblemsPath, []byte("{}"))
 	fetched := &fleetCheck{at: time.Now()}
 	if err == nil {
 		err = json.Unmarshal(response, &fetched.findings)

@@ -33,9 +33,8 @@ type peerReport[T any] struct {
 // omits the replicas that are unreachable, respond too late or run a release without that report.
 func collectReports[T any](ctx context.Context, node Node, nodes []cluster.NodeStatus, path string,
 	request any) []*peerReport[T] {
-	asker, ok := node.(leaderrpc.Asker)
 	body, err := json.Marshal(request)
-	if !ok || err != nil {
+	if err != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
@@ -48,7 +47,7 @@ func collectReports[T any](ctx context.Context, node Node, nodes []cluster.NodeS
 		ids[i] = n.NodeID
 	}
 	var reports []*peerReport[T]
-	for i, reply := range leaderrpc.AskAllJSON[T](ctx, asker, ids, path, body) {
+	for i, reply := range leaderrpc.AskAllJSON[T](ctx, node, ids, path, body) {
 		if reply.Err == nil {
 			reports = append(reports, &peerReport[T]{from: nodes[i], body: reply.Value})
 		}

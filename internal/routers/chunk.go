@@ -25,7 +25,7 @@ type Chunk struct {
 	ChunkID
 	// Parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
 	Parent string
-	// Text holds the chunk's token IDs. LazySource.FollowPlacements leaves Text empty.
+	// Text holds the chunk's token IDs. Source.FollowPlacements leaves Text empty.
 	Text PackedTokens
 	// NumTokens is the number of tokens in the chunk. It is used only if Text is empty.
 	NumTokens int

@@ -21,6 +21,8 @@ type poisoningMemory struct {
 
 const blockSize = 64 << 10
 
+func (*poisoningMemory) Prepare() {}
+
 func (m *poisoningMemory) Alloc(size int) []byte {
 	m.mu.Lock()
 	defer m.mu.Unlock()

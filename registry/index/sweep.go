@@ -8,8 +8,8 @@ package index
 // table is rebuilt smaller after its last slot. It also prepares the memory of the next table.
 // Writer only.
 func (x *Index[V]) Sweep(slots int) {
-	if memory, ok := x.memory.(preparer); ok {
-		memory.Prepare()
+	if x.memory != nil {
+		x.memory.Prepare()
 	}
 	for slots > 0 && x.deadEntries > 0 {
 		s := &x.shards[x.sweepAt.shard]

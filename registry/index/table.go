@@ -19,10 +19,9 @@ type Memory interface {
 	// heap.
 	Alloc(bytes int) []byte
 	Free([]byte)
+	// Prepare does a part of the work for the next Alloc in advance.
+	Prepare()
 }
-
-// preparer is a Memory that can do a part of the work for the next table in advance.
-type preparer interface{ Prepare() }
 
 // slot maps a key to its holder set. val is 0 in an unused slot, which ends a probe. Otherwise val identifies a
 // holder set (see setTable). Once a slot is used, its key never changes for the lifetime of the table.

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// WatchedStore is a layer between the log cache and the log store. It times every
+// WatchedStore is a layer between the log cache and the log store. It watches every
 // call, and stops this node if the disk fails or hangs (I6). Otherwise raft would keep
 // electing a leader that cannot write.
 //
@@ -19,7 +19,6 @@ type WatchedStore struct {
 	Store LogStore
 	Path  string
 	Limit time.Duration
-	Hook  func(call string, took time.Duration, err error)
 	Fatal func(error)
 
 	// Begin is called when the first entry is written, before raft learns that it was. It
@@ -27,7 +26,7 @@ type WatchedStore struct {
 	Begin func() error
 	begun atomic.Bool
 
-	// Armed is false while Open reads the log: errors are then returned to Open's caller.
+	// Armed is false while Start reads the log: errors are then returned to Start's caller.
 	// Afterwards they are reported through OnFatal.
 	Armed atomic.Bool
 
@@ -78,7 +77,6 @@ func (w *WatchedStore) closeGap(next uint64) error {
 // call runs one call to the store. A hanging call is not abandoned, because raft would
 // then write the same index again at the same time.
 func (w *WatchedStore) call(name string, f func() error) error {
-	start := time.Now()
 	hang := watchHang(w.Limit, func() {
 		w.Fatal(fmt.Errorf("%w: %s on %s has not returned for %v: the disk hangs; "+
 			"check the kernel log, replace or remount the disk, and restart this replica",
@@ -88,17 +86,8 @@ func (w *WatchedStore) call(name string, f func() error) error {
 	err := Guard(f)
 	w.pause.RUnlock()
 	hang.stop()
-	took := time.Since(start)
 	w.Calls.Add(1)
-	failed := err != nil && !NotFound(err)
-	if w.Hook != nil {
-		var said error
-		if failed {
-			said = err
-		}
-		w.Hook(name, took, said)
-	}
-	if failed {
+	if err != nil && !NotFound(err) {
 		w.Fails.Add(1)
 		if w.Armed.Load() {
 			w.Fatal(fmt.Errorf("%w: %s on %s: %w; free space on the disk or replace it, and restart this replica",

@@ -159,19 +159,26 @@ func TestWatchedStore_DeletesOverAGap(t *testing.T) {
 	const gapEnd = 100_000_000
 	appendRange(t, s, 1, 100)
 	appendRange(t, s, gapEnd, gapEnd+100)
-	deletions := 0
-	w := &WatchedStore{Store: s, Limit: time.Minute, Hook: func(call string, _ time.Duration, _ error) {
-		if call == "delete" {
-			deletions++
-			if deletions > 10 {
-				t.Fatal("got more than 10 steps for 150 entries, want at most 10")
-			}
-		}
-	}}
+	w := &WatchedStore{Store: &limitedDeletions{LogStore: s, t: t, limit: 10}, Limit: time.Minute}
 	testutil.Must(t, w.DeleteRange(1, gapEnd+49))
 	if first, err := s.FirstIndex(); err != nil || first != gapEnd+50 {
 		t.Errorf("first index: got %d, %v, want %d", first, err, gapEnd+50)
 	}
+}
+
+// limitedDeletions is a log store that fails the test if DeleteRange is called more than limit times.
+type limitedDeletions struct {
+	LogStore
+	t            *testing.T
+	limit, calls int
+}
+
+func (s *limitedDeletions) DeleteRange(lo, hi uint64) error {
+	s.calls++
+	if s.calls > s.limit {
+		s.t.Fatalf("got %d deletions, want at most %d", s.calls, s.limit)
+	}
+	return s.LogStore.DeleteRange(lo, hi)
 }
 
 func appendRange(t *testing.T, s raft.LogStore, from, to uint64) {

@@ -26,7 +26,7 @@ func (m *Membership) announce(ctx context.Context) {
 	want := registry.Member{
 		NodeID: m.NodeID, PeerAddr: self.PeerAddr, URL: m.URL, Voter: known.Voter || listed.Suffrage == raft.Voter,
 	}
-	hasNothingToRecord := m.Members == nil || known == want || leader == ""
+	hasNothingToRecord := known == want || leader == ""
 	if string(listed.Address) == want.PeerAddr && hasNothingToRecord {
 		return // A new member may still be waiting for the entry that lists it.
 	}

@@ -244,7 +244,7 @@ func (m *Membership) checkJoiner(ctx context.Context, conf raft.Configuration, a
 
 // recordMember writes the member to the replicated state, and returns the member's current status.
 func (m *Membership) recordMember(ctx context.Context, r registry.Member, changed bool) (JoinResult, error) {
-	if m.Members != nil && m.Record(r.NodeID) != r {
+	if m.Record(r.NodeID) != r {
 		if err := m.propose(ctx, fsm.EncodeSetMember(r)); err != nil {
 			return JoinResult{}, fmt.Errorf("record the node's addresses: %w", err)
 		}

@@ -54,7 +54,7 @@ type Config struct {
 	LeaderWait time.Duration
 	// LeaderlessLimit is how long a member waits for a leader before it checks whether it is still a member.
 	LeaderlessLimit time.Duration
-	// Members returns the members that are recorded in the state. It is nil if the state records none.
+	// Members returns the members that are recorded in the state.
 	Members func() []registry.Member
 
 	Port    *peer.Port
@@ -218,16 +218,9 @@ func IDs(c raft.Configuration) string {
 	return strings.Join(ids, ", ")
 }
 
-func (m *Membership) recordedMembers() []registry.Member {
-	if m.Members == nil {
-		return nil
-	}
-	return m.Members()
-}
-
 // Record returns the state's record of a replica, or the zero value.
 func (m *Membership) Record(id string) registry.Member {
-	for _, r := range m.recordedMembers() {
+	for _, r := range m.Members() {
 		if r.NodeID == id {
 			return r
 		}

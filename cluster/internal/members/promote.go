@@ -96,7 +96,7 @@ func (m *Membership) promote(ctx context.Context, s raft.Server) error {
 // finishInterruptedRemovals deletes the state's records of members that are no longer in the Raft configuration.
 func (m *Membership) finishInterruptedRemovals(ctx context.Context) error {
 	conf := m.configuration()
-	for _, r := range m.recordedMembers() {
+	for _, r := range m.Members() {
 		if _, ok := Find(conf, r.NodeID); ok {
 			continue
 		}
@@ -109,7 +109,7 @@ func (m *Membership) finishInterruptedRemovals(ctx context.Context) error {
 
 // deleteRecord deletes a member's record from the replicated state.
 func (m *Membership) deleteRecord(ctx context.Context, nodeID string) error {
-	if m.Members != nil && m.Record(nodeID).NodeID == "" {
+	if m.Record(nodeID).NodeID == "" {
 		return nil
 	}
 	return m.Propose(ctx, fsm.EncodeRemoveMember(nodeID))

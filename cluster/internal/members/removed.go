@@ -144,7 +144,7 @@ func (m *Membership) knownPeers() []peer.Target {
 	for _, s := range m.configuration().Servers {
 		add(m.Target(s))
 	}
-	for _, r := range m.recordedMembers() {
+	for _, r := range m.Members() {
 		add(peer.Target{ID: r.NodeID, Addr: r.PeerAddr})
 	}
 	if a := m.preparedAttempt(); a != nil {

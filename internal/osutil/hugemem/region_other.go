@@ -23,3 +23,6 @@ func (*Region) Alloc(int) []byte { return nil }
 func (*Region) Free([]byte) {}
 
 func (*Region) freeIfOwned(unsafe.Pointer, int) {}
+
+// Prepare does nothing.
+func (*Region) Prepare() {}

@@ -19,7 +19,7 @@ const (
 
 // bridgeGaps publishes the chunks that a server lacks but its engines can get elsewhere, so that routers accept the
 // server's chunks that follow them. It also retracts the bridges that are no longer valid or needed.
-func (p *Publisher) bridgeGaps(source routers.AncestorSource) {
+func (p *Publisher) bridgeGaps() {
 	var resolve tree.GapResolver
 	recheck := func() bool {
 		p.mu.Lock()
@@ -27,7 +27,7 @@ func (p *Publisher) bridgeGaps(source routers.AncestorSource) {
 		if !p.tree.HasGaps() {
 			return false
 		}
-		resolve = p.gapResolverLocked(source)
+		resolve = p.gapResolverLocked()
 		p.tree.RecheckGaps(resolve, gapCheckBudget)
 		p.notifySessionsLocked()
 		return true
@@ -46,7 +46,7 @@ func (p *Publisher) bridgeGaps(source routers.AncestorSource) {
 }
 
 // gapResolverLocked returns the resolver for the current pod groups. It is valid until the next call to applyMap.
-func (p *Publisher) gapResolverLocked(source routers.AncestorSource) tree.GapResolver {
+func (p *Publisher) gapResolverLocked() tree.GapResolver {
 	groups := map[*tree.View]*podGroup{}
 	addresses := map[*tree.View][]string{}
 	for address, pod := range p.pods {
@@ -59,7 +59,7 @@ func (p *Publisher) gapResolverLocked(source routers.AncestorSource) tree.GapRes
 	}
 	return func(view *tree.View, id routers.ChunkID, held routers.Tiers) tree.Bridge {
 		group := groups[view]
-		ancestor, known := source.Ancestor(id, group.servers)
+		ancestor, known := p.opts.Source.Ancestor(id, group.servers)
 		if !known {
 			return tree.Bridge{}
 		}

@@ -11,7 +11,6 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/testutil"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 // replica is a cluster member with a Publisher, wired as in cmd/kvctrld/internal/app.
@@ -67,7 +66,7 @@ func startReplicas(t *testing.T, size int, source routers.Source, connect string
 				DataDir: disk, NodeID: fmt.Sprintf("n%d", i+1), PeerAddr: "127.0.0.1:0", URL: urls[i], MinFreeBytes: -1,
 				Join: urls, BootstrapExpect: size, Discover: discover,
 				LeaderTasks: []cluster.LeaderTask{{Name: "KV events", Run: p.Lead}},
-				FSM:         state, Members: func() []registry.Member { return state.Registry().Members() },
+				FSM:         state,
 			}); err != nil {
 				t.Error(err)
 			}

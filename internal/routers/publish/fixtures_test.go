@@ -17,7 +17,7 @@ import (
 // testTimeout bounds waits that a passing test finishes at once.
 const testTimeout = 30 * time.Second
 
-// fakeSource is a routers.LazySource that replays the updates it was given.
+// fakeSource is a routers.Source that replays the updates it was given.
 type fakeSource struct {
 	mu       sync.Mutex
 	updates  []routers.Chunk
@@ -30,7 +30,7 @@ func newFakeSource() *fakeSource {
 	return &fakeSource{tokens: map[routers.ChunkID]routers.PackedTokens{}, changed: make(chan struct{})}
 }
 
-func (s *fakeSource) Follow(ctx context.Context, update func([]routers.Chunk)) error {
+func (s *fakeSource) follow(ctx context.Context, update func([]routers.Chunk)) error {
 	for next := 0; ; {
 		s.mu.Lock()
 		pending, changed := slices.Clone(s.updates[next:]), s.changed
@@ -49,7 +49,7 @@ func (s *fakeSource) Follow(ctx context.Context, update func([]routers.Chunk)) e
 }
 
 func (s *fakeSource) FollowPlacements(ctx context.Context, update func([]routers.Chunk)) error {
-	return s.Follow(ctx, func(chunks []routers.Chunk) {
+	return s.follow(ctx, func(chunks []routers.Chunk) {
 		for i := range chunks {
 			chunks[i].NumTokens, chunks[i].Text = chunks[i].Text.Len(), routers.PackedTokens{}
 		}
@@ -63,6 +63,10 @@ func (s *fakeSource) TokenIDs(id routers.ChunkID) (routers.PackedTokens, bool) {
 	s.numLoads++
 	text, found := s.tokens[id]
 	return text, found
+}
+
+func (*fakeSource) Ancestor(routers.ChunkID, []string) (routers.Ancestor, bool) {
+	return routers.Ancestor{}, false
 }
 
 func (s *fakeSource) update(chunks ...routers.Chunk) {

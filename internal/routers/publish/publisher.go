@@ -30,8 +30,6 @@ const (
 // Concurrency: all methods may be called from any goroutine. Serve must be called only once.
 type Publisher struct {
 	opts            Options
-	follow          func(context.Context, func([]routers.Chunk)) error
-	loadTokens      tree.TokenLoader
 	listeners       listeners
 	stats           stats
 	routers         routerStates
@@ -59,20 +57,13 @@ func New(o Options) *Publisher {
 		opts: o, tree: tree.New(0, nil), changed: make(chan struct{}),
 		resyncRequested: make(chan struct{}, 1), pendingResyncs: map[string]bool{},
 	}
-	if lazy, ok := o.Source.(routers.LazySource); ok {
-		p.follow = lazy.FollowPlacements
-		p.loadTokens = lazy.TokenIDs
-	} else {
-		p.follow = func(ctx context.Context, update func([]routers.Chunk)) error { return o.Source.Follow(ctx, update) }
-		p.loadTokens = func(routers.ChunkID) (routers.PackedTokens, bool) { return routers.PackedTokens{}, false }
-	}
 	p.listeners = listeners{serve: p.serveInbound, onListen: o.onListen, log: o.Logger}
 	return p
 }
 
 // Resync sends the full state of a pod to all connected routers again. Call it when the pod's engine has
-// restarted or cleared its cache, because routers then forget the pod, and when the result of
-// Options.SpeaksFor has changed. If pod is "", Resync only applies the current results of Options.ModelOf.
+// restarted or cleared its cache, because routers then forget the pod. If pod is "", Resync only applies
+// the current results of Options.ModelOf.
 func (p *Publisher) Resync(pod string) {
 	p.mu.Lock()
 	p.pendingResyncs[pod] = true
@@ -94,7 +85,6 @@ func (p *Publisher) Serve(ctx context.Context) error {
 	listenRetry := time.NewTicker(listenRetryInterval)
 	defer expiry.Stop()
 	defer listenRetry.Stop()
-	ancestors, bridgesGaps := p.opts.Source.(routers.AncestorSource)
 	gapCheck := time.NewTicker(gapCheckInterval)
 	defer gapCheck.Stop()
 
@@ -131,9 +121,7 @@ func (p *Publisher) Serve(ctx context.Context) error {
 		case <-listenRetry.C:
 			p.listeners.listenAll(ctx)
 		case <-gapCheck.C:
-			if bridgesGaps {
-				p.bridgeGaps(ancestors)
-			}
+			p.bridgeGaps()
 		case <-expiry.C:
 			p.expire()
 		}
@@ -162,10 +150,8 @@ func hasEventPorts(m *podmap.Map) bool {
 // the source until stop is called. The next applyMap creates new pod groups, so sessions retract everything
 // that they published from the old tree.
 func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail context.CancelCauseFunc) (stop func()) {
-	t := tree.NewLazy(m.BlockSize, engineBlockHasher(m), p.loadTokens)
-	if _, bridgesGaps := p.opts.Source.(routers.AncestorSource); bridgesGaps {
-		t.TrackGaps()
-	}
+	t := tree.NewLazy(m.BlockSize, engineBlockHasher(m), p.opts.Source.TokenIDs)
+	t.TrackGaps()
 	p.mu.Lock()
 	p.tree = t
 	p.groups = nil
@@ -177,7 +163,7 @@ func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail cont
 	var wg panics.Group
 	ctx = wg.Attach(ctx)
 	wg.Go(func() {
-		err := p.follow(ctx, func(chunks []routers.Chunk) {
+		err := p.opts.Source.FollowPlacements(ctx, func(chunks []routers.Chunk) {
 			p.mu.Lock()
 			defer p.mu.Unlock()
 			t.Update(chunks)

@@ -194,7 +194,7 @@ func (s *session) sendRound(pending []*stream) error {
 func (s *session) sendBatch(st *stream) error {
 	b, reachedEnd := s.nextBatch(st)
 	defer b.release()
-	b.encode(s.publisher.loadTokens)
+	b.encode(s.publisher.opts.Source.TokenIDs)
 	for _, m := range b.messages {
 		if err := s.send(st, m); err != nil {
 			return err

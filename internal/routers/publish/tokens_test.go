@@ -25,18 +25,6 @@ func TestTokenIDs_LoadedOnlyForConnectedRouters(t *testing.T) {
 	connectRouter(t, address).await(chunksByTopic{"": {a0, a1}})
 }
 
-func TestTokenIDs_TakenFromUpdatesOfPlainSource(t *testing.T) {
-	t.Parallel()
-	source := newFakeSource()
-	a0, a1 := chunk("a", 0, on("s1", routers.CPU)), chunk("a", 1, on("s1", routers.CPU))
-	source.update(a0, a1)
-	r, address := bindRouter(t, "")
-	plainSource := struct{ routers.Source }{source}
-	startLeader(t, Options{Source: plainSource, Map: newFakeMap(mapOf(map[string][]string{"s1": {"p1:80"}})),
-		Connect: []string{address}})
-	r.await(chunksByTopic{topic("p1:80"): {a0, a1}})
-}
-
 func TestTokenIDs_UnreadableChunkIsOmittedWithItsDescendants(t *testing.T) {
 	t.Parallel()
 	source := newFakeSource()

@@ -135,8 +135,8 @@ func (p *process) addRouters() error {
 		if p.Routers.Engines != "" || pods.DiscoversEngineEvents() {
 			p.engines = e
 		}
-		// events.SpeaksFor stays unset, so that kvctrl publishes events for all tiers. LMCache's connector announces
-		// only what its own engine has stored, and would miss prefetched chunks.
+		// kvctrl publishes events for all tiers, even those that the engine publishes too. LMCache's connector
+		// announces only what its own engine has stored, and would miss prefetched chunks.
 		events.HasOnGPU = e.HasOnGPU
 		events.ModelOf = e.ModelOf
 		p.routing.Engines = e
@@ -231,7 +231,7 @@ func (p *process) addController() error {
 	exec, err := executor.New(executor.Options{
 		Log: p.node, Registry: p.state.Registry, Progress: p.state, Deadline: p.WorkerDeadline,
 		Logger: p.log.Named("executor"), Panics: p.panics, RequirePlugin: p.RequireEnginePlugin,
-		UnsafeCommands: p.UnsafeCommands,
+		UnsafeCommands: p.UnsafeCommands, Clock: p.node.Clock(),
 		KeysOf: func(r *registry.Registry, instance string, tokens []int64) (func(int) (registry.Key, bool), bool) {
 			keys, ok := p.prompts.KeysOf(r, instance, tokens)
 			return keys.Last, ok
@@ -245,7 +245,7 @@ func (p *process) addController() error {
 	options := ingest.Options{
 		Submitter: p.node, Leader: p.node, State: p.state, Whole: p.node.CaughtUp(), Session: session,
 		Host: p.Host, PullPorts: zmqPorts(p.PullPorts), ReplyPort: p.ReplyPort, HeartbeatPort: p.HeartbeatPort,
-		AdvertiseHost: p.AdvertiseHost, MaxSyncs: p.MaxSyncs, Logger: p.log.Named("ingest"),
+		AdvertiseHost: p.AdvertiseHost, MaxSyncs: p.MaxSyncs, Clock: p.node.Clock(), Logger: p.log.Named("ingest"),
 	}
 	// Without worker ports, the replica still takes part in the plane: other replicas may have them.
 	listensForWorkers := len(p.PullPorts) > 0
@@ -269,6 +269,7 @@ func (p *process) addController() error {
 		MaxConns:    p.maxConns(),
 
 		Node:     p.node,
+		Clock:    p.node.Clock(),
 		State:    p.state,
 		Executor: exec,
 		Pins:     exec.Pins,
@@ -316,7 +317,7 @@ func (p *process) addController() error {
 		ingest.LivenessTask(ingest.LivenessOptions{
 			Log: p.node, State: p.state, Heard: workers.TakeHeard, PutBack: workers.PutBackHeard, Gone: workers.Gone,
 			HealthCheckInterval: p.HealthCheckInterval, WorkerTimeout: p.WorkerTimeout, SyncTimeout: p.SyncTimeout,
-			Expired: workers.CountExpired, Logger: p.log.Named("lease"),
+			Expired: workers.CountExpired, Clock: p.node.Clock(), Logger: p.log.Named("lease"),
 		}))
 	return nil
 }

@@ -11,13 +11,14 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 func TestAfterFirstContact_WaitsForARegistrationNotForExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &directory.Directory{}
 		d.Register(directory.Registration{ID: "a", Lease: 1}, 0)
-		d.MarkRestored()
+		d.MarkRestored(registry.NewestLevel)
 		var started atomic.Bool
 		task := afterFirstContact(d, hclog.NewNullLogger(), cluster.LeaderTask{
 			Run: func(context.Context, uint64) error {

@@ -6,6 +6,8 @@ import "unsafe"
 type Memory interface {
 	Alloc(size int) []byte
 	Free(mem []byte)
+	// Prepare does a part of the work for the next Alloc in advance.
+	Prepare()
 }
 
 // allocate returns n zero values of a type that must not contain pointers. If the values are outside the Go heap,
@@ -39,11 +41,11 @@ func New(memory Memory) *Rows {
 	return &Rows{memory: memory, end: 1, overflow: blockAllocator{memory: memory}}
 }
 
-// PrepareMemory has the Memory fault in the pages of the next allocation, if it can. A fault on a huge page can take
+// PrepareMemory has the Memory fault in the pages of the next allocation. A fault on a huge page can take
 // milliseconds, so the writer calls PrepareMemory while it does not block readers. It needs no lock.
 func (x *Rows) PrepareMemory() {
-	if memory, ok := x.memory.(interface{ Prepare() }); ok {
-		memory.Prepare()
+	if x.memory != nil {
+		x.memory.Prepare()
 	}
 }
 
