@@ -10,7 +10,7 @@
 //
 // Usage:
 //
-//	s, err := httpapi.New(httpapi.Options{Addr: ":9000", Node: node, State: fsm,
+//	s, err := httpapi.New(httpapi.Options{Node: node, State: fsm,
 //		Executor: exec, Ingest: workers, Finder: finder})
 //	err = s.Open()     // starts listening; Addr returns the address
 //	err = s.Serve(ctx) // until ctx ends; then lets running requests finish

@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/httpapi/query"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
@@ -195,8 +196,8 @@ type rig struct {
 func newRig(t testing.TB, change ...func(*Options)) *rig {
 	t.Helper()
 	r := &rig{t: t, node: &fakeNode{}, state: newState(), exec: &fakeExecutor{}, in: &fakeIngest{}}
-	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Addr: "127.0.0.1:0", Version: "test",
-		Finder: finder(t, "builtin@0")}
+	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Version: "test",
+		Options: rest.Options{Addr: "127.0.0.1:0"}, Finder: finder(t, "builtin@0")}
 	if _, isFuzzer := t.(*testing.F); testing.Verbose() && !isFuzzer { // A fuzz target must not log to its F.
 		o.Logger = hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug})
 	}

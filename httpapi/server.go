@@ -45,6 +45,9 @@ type Ingest interface {
 // Options are a server's dependencies and limits. Node, State, Executor, Ingest and Finder
 // are required.
 type Options struct {
+	// Options has the address (default "0.0.0.0:9000"), TLS, the limits and the logger. New sets the other fields.
+	rest.Options
+
 	Node     Node
 	State    State
 	Executor Executor
@@ -74,21 +77,9 @@ type Options struct {
 	// Metrics are those of parts that both planes share.
 	Metrics []prometheus.Collector
 
-	// Addr is the address to listen on ("0.0.0.0:9000"); with port 0, the system chooses
-	// one.
-	Addr string
 	// WorkerDeadline is the executor's deadline for a worker's answer (40 s). It determines
 	// the longest wait for a command's outcome.
 	WorkerDeadline time.Duration
-
-	// All others are those of rest.Options, with the same defaults.
-	TLSCert, TLSKey, TLSClientCA, TLSServerCA             string
-	PageNames                                             []string
-	MaxBody, MaxBodies                                    int64
-	MaxConns, MaxHeaderBytes                              int
-	ReadWait                                              time.Duration
-	HeaderTimeout, BodyTimeout, WriteTimeout, IdleTimeout time.Duration
-	DrainTimeout                                          time.Duration
 
 	// Environ is the environment that GET /env shows, in the form of os.Environ. This
 	// package does not read the environment itself. Values that are not known to be
@@ -98,19 +89,11 @@ type Options struct {
 	Profiler http.Handler
 	// Version is shown in /openapi.json and on the web page.
 	Version string
-	Logger  hclog.Logger
 	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
 	Clock *clustertime.Clock
 	// Now replaces Clock.Now in tests.
 	Now func() time.Time
 }
-
-// DefaultDrainTimeout is the default of Options.DrainTimeout.
-const DefaultDrainTimeout = rest.DefaultDrainTimeout
-
-// DefaultMaxConns is the default of Options.MaxConns, for processes that may open enough
-// files.
-const DefaultMaxConns = rest.DefaultMaxConns
 
 func (o Options) withDefaults() Options {
 	o.Addr = cmp.Or(o.Addr, "0.0.0.0:9000")
@@ -127,14 +110,10 @@ func (o Options) withDefaults() Options {
 
 // base returns the options that every REST server has, with their defaults.
 func (o Options) base() rest.Options {
-	b := rest.Options{
-		Name: "REST", Rival: "controller", Node: o.Node, Explain: problemOf, Logger: o.Logger,
-		Addr: o.Addr, TLSCert: o.TLSCert, TLSKey: o.TLSKey, TLSClientCA: o.TLSClientCA,
-		TLSServerCA: o.TLSServerCA, PageNames: o.PageNames,
-		MaxBody: o.MaxBody, MaxBodies: o.MaxBodies, MaxConns: o.MaxConns, MaxHeaderBytes: o.MaxHeaderBytes,
-		ReadWait: o.ReadWait, HeaderTimeout: o.HeaderTimeout, BodyTimeout: o.BodyTimeout,
-		WriteTimeout: o.WriteTimeout, IdleTimeout: o.IdleTimeout, DrainTimeout: o.DrainTimeout,
-	}
+	b := o.Options
+	b.Name, b.Rival = "REST", "controller"
+	b.Node = o.Node
+	b.Explain = problemOf
 	if o.State != nil {
 		b.Applied = o.State.Applied
 	}
@@ -174,9 +153,6 @@ type Server struct {
 	// diagnosing is a semaphore for diagnoses.
 	diagnosing chan struct{}
 }
-
-// ShutdownGracePeriod is the time that canceled requests get to send their error responses during a shutdown.
-const ShutdownGracePeriod = rest.ShutdownGracePeriod
 
 // New returns a server that does not listen yet.
 func New(o Options) (*Server, error) {

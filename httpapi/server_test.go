@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -361,7 +362,8 @@ func TestServer_PanicIsA500(t *testing.T) {
 }
 
 func TestOptions_Validate(t *testing.T) {
-	err := Options{Addr: "nowhere", TLSKey: "k", MaxBody: 10, ReadWait: -1}.withDefaults().Validate()
+	invalid := rest.Options{Addr: "nowhere", TLSKey: "k", MaxBody: 10, ReadWait: -1}
+	err := Options{Options: invalid}.withDefaults().Validate()
 	if err == nil {
 		t.Fatal("got no error, want one for each invalid option")
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
@@ -116,7 +117,7 @@ func TestInstances_ListIsCachedUntilFleetChanges(t *testing.T) {
 			Lease: uint64(i + 1)}, 4)
 	}
 	s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
-		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
+		Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -336,7 +337,7 @@ func TestOpenAPI_DocumentsEveryRouteAndResponse(t *testing.T) {
 func TestServe_ServesHealthButNoStateBeforeNodeStarts(t *testing.T) {
 	state := fsm.New(fsm.Options{})
 	s, err := New(Options{Node: cluster.New(), State: state, Directory: &directory.Directory{},
-		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
+		Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -370,7 +371,8 @@ func TestServe_ServesHealthButNoStateBeforeNodeStarts(t *testing.T) {
 }
 
 func TestOptions_ReportsAllValidationErrorsAtOnce(t *testing.T) {
-	if _, err := New(Options{ChunkSize: -1, Addr: "x"}); err == nil || strings.Count(err.Error(), "\n") != 5 {
+	_, err := New(Options{ChunkSize: -1, Options: rest.Options{Addr: "x"}})
+	if err == nil || strings.Count(err.Error(), "\n") != 5 {
 		t.Errorf("got error %v, want 6 validation errors", err)
 	}
 }

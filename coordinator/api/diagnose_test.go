@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -61,7 +62,7 @@ func (d diagnoseClient) storeHashes(b hashBatch) {
 	batch := directory.Batch{Holder: l1OfServer("b"), Seq: b.seq, Type: directory.Store,
 		Families: []chunks.Family{part.Family},
 		Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Hashes: slices.Concat(b.hashes...)}}}
-	entry := mpfsm.EncodeEvents(0, []directory.Batch{batch})
+	entry := mpfsm.EncodeReportsAt(d.cluster.all[0].dir, time.Now(), []directory.Batch{batch})
 	if _, err := d.cluster.all[0].node.Submit(d.t.Context(), entry); err != nil {
 		d.t.Fatal(err)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
@@ -41,7 +42,7 @@ func TestMatch_AttributesEngineGPUCacheToItsServer(t *testing.T) {
 	s, err := New(Options{
 		Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}),
 		Directory: dir, Outbox: outbox.New(outbox.Options{}),
-		Addr: "127.0.0.1:0",
+		Options: rest.Options{Addr: "127.0.0.1:0"},
 		Engines: fixedEngines{
 			{Holder: routers.Holder{Server: "a", Pod: "1"}, GPU: 2, CPU: 8},
 			{Holder: routers.Holder{Server: "a", Pod: "2"}, GPU: 6},

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -37,7 +38,8 @@ func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, layout sto
 	b := directory.Batch{Holder: h, Seq: seq, Type: directory.Store, Families: []chunks.Family{part.Family},
 		Runs: []chunks.Run{{Ranks: layout.rankMask, Size: 10, Hashes: hasher.Hashes(nil, prompt)}}}
 	r := c.all[0]
-	applied, err := r.node.Submit(c.t.Context(), mpfsm.EncodeEvents(0, []directory.Batch{b}))
+	entry := mpfsm.EncodeReportsAt(r.dir, time.Now(), []directory.Batch{b})
+	applied, err := r.node.Submit(c.t.Context(), entry)
 	if err != nil {
 		c.t.Fatal(err)
 	}

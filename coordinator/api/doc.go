@@ -7,7 +7,7 @@
 //
 // Usage:
 //
-//	s, err := api.New(api.Options{Addr: ":9300", Node: node, State: fsm, Directory: dir, Outbox: outbox})
+//	s, err := api.New(api.Options{Node: node, State: fsm, Directory: dir, Outbox: outbox})
 //	err = s.Open()     // starts listening; Addr returns the address
 //	err = s.Serve(ctx) // serves until ctx ends, then lets running requests finish
 //	cluster.Options{PeerHandlers: map[string]http.Handler{"/rest/": s.PeerHandler()}}

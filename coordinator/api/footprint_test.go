@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
 // usedBytes is how much of a server's data was used within the window, and how much of that only it holds.
@@ -166,7 +167,7 @@ func TestFootprint_IsCachedUntilFleetChangesOrTTLExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := &directory.Directory{}
 		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
-			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
+			Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
 		if err != nil {
 			t.Fatal(err)
 		}

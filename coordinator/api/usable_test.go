@@ -255,7 +255,7 @@ func (r *fakeRouter) listen(t *testing.T, f *feed.Feed) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
 	go func() {
-		ended <- f.Follow(ctx, func(all []routers.Chunk) {
+		ended <- f.FollowPlacements(ctx, func(all []routers.Chunk) {
 			r.mu.Lock()
 			defer r.mu.Unlock()
 			for _, c := range all {

@@ -52,7 +52,7 @@ func TestFeed_SeparatesChunksByTags(t *testing.T) {
 			t.Errorf("tags %v: got %+v, want %+v", c.tags, got, c.want)
 		}
 	}
-	sub := f.subscribe(feed.Follow)
+	sub := f.subscribe(withTokenIDs(feed))
 	chunksPerServer := func() map[string]int {
 		n := map[string]int{}
 		for _, c := range sub.snapshot() {

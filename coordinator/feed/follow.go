@@ -11,7 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
-// ErrFollowed is returned by Follow and FollowPlacements if the directory already has a subscriber.
+// ErrFollowed is returned by FollowPlacements if the directory already has a subscriber.
 var ErrFollowed = errors.New("the coordinator plane already has a follower")
 
 const (
@@ -36,35 +36,6 @@ const (
 //
 // Errors: ErrFollowed.
 func (f *Feed) FollowPlacements(ctx context.Context, update func([]routers.Chunk)) error {
-	return f.subscribe(ctx, update, func() {})
-}
-
-// Follow implements routers.Source. It is like FollowPlacements, but loads the token IDs of each chunk, and
-// resolves parents itself, so the prefix store's Serve method need not run.
-//
-// Errors: ErrFollowed.
-func (f *Feed) Follow(ctx context.Context, update func([]routers.Chunk)) error {
-	withTokenIDs := func(batch []routers.Chunk) {
-		for i := range batch {
-			c := &batch[i]
-			if len(c.Copies) == 0 {
-				continue
-			}
-			var ok bool
-			if c.Text, ok = f.TokenIDs(c.ChunkID); !ok {
-				c.Copies = nil
-			}
-			c.NumTokens = 0
-		}
-		update(batch)
-	}
-	return f.subscribe(ctx, withTokenIDs, func() { f.directory.Prefixes().ResolveOrphans(ctx) })
-}
-
-// subscribe watches the directory and the prefix store, and passes the state of all chunks and then their changes to
-// update. It blocks until ctx ends, and then returns nil. It calls onWake before each round of processing changes. It
-// returns ErrFollowed if the directory already has a subscriber.
-func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWake func()) error {
 	watch := chunks.NewWatch()
 	if !f.directory.Watch(watch) {
 		return ErrFollowed
@@ -78,7 +49,6 @@ func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWa
 	defer s.close()
 
 	for ctx.Err() == nil {
-		onWake()
 		s.processChanges()
 		s.pruneNamespaces()
 		var backoffOver <-chan time.Time
@@ -104,7 +74,7 @@ func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWa
 // notification only names a chunk, and reconcile publishes the chunk's current state if that differs from the published
 // state. If the changed chunks cannot be enumerated, a rescan reconciles all chunks.
 //
-// Concurrency: the goroutine that calls subscribe owns all fields.
+// Concurrency: the goroutine that calls FollowPlacements owns all fields.
 type subscription struct {
 	// feed is the Feed that was subscribed to.
 	feed *Feed

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // subscriber records the latest update of each published chunk.
@@ -55,7 +56,38 @@ func (s *subscriber) awaitLen(want int) {
 	}
 }
 
-// subscribe runs Feed.Follow or Feed.FollowPlacements until the test ends.
+// withTokenIDs returns a variant of FollowPlacements that loads the token IDs of each chunk. It also resolves parents,
+// as the prefix store's Serve method does in a replica.
+func withTokenIDs(feed *Feed) func(context.Context, func([]routers.Chunk)) error {
+	return func(ctx context.Context, update func([]routers.Chunk)) error {
+		ctx, cancel := context.WithCancel(ctx)
+		var resolver sync.WaitGroup
+		defer resolver.Wait()
+		defer cancel()
+		feed.directory.Prefixes().ResolveOrphans(ctx)
+		resolver.Go(func() {
+			for backoff.Sleep(ctx, time.Millisecond) {
+				feed.directory.Prefixes().ResolveOrphans(ctx)
+			}
+		})
+		return feed.FollowPlacements(ctx, func(batch []routers.Chunk) {
+			for i := range batch {
+				c := &batch[i]
+				if len(c.Copies) == 0 {
+					continue
+				}
+				var ok bool
+				if c.Text, ok = feed.TokenIDs(c.ChunkID); !ok {
+					c.Copies = nil
+				}
+				c.NumTokens = 0
+			}
+			update(batch)
+		})
+	}
+}
+
+// subscribe runs follow until the test ends.
 func (f *fleet) subscribe(follow func(context.Context, func([]routers.Chunk)) error) *subscriber {
 	s := &subscriber{t: f.TB, chunks: map[routers.ChunkID]routers.Chunk{}}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -107,7 +139,7 @@ func TestFollow_ReportsParentFirstRegardlessOfStoreOrder(t *testing.T) {
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	seen := map[string]bool{"": true}
-	if err := f.feed().Follow(ctx, func(all []routers.Chunk) {
+	if err := withTokenIDs(f.feed())(ctx, func(all []routers.Chunk) {
 		for _, c := range all {
 			if !seen[c.Parent] {
 				t.Errorf("got chunk %x before its parent %x", c.Hash, c.Parent)
@@ -127,10 +159,10 @@ func TestFollow_TracksEachKindOfChange(t *testing.T) {
 	f.register("a", "b", "c")
 	a := location{server: "a", model: "m"}
 	f.store(a, prompt(1, 5))
-	sub := f.subscribe(f.feed().Follow)
+	sub := f.subscribe(withTokenIDs(f.feed()))
 	f.awaitInSync(sub, "5 chunks")
 	sub.awaitLen(5)
-	if err := f.feed().Follow(t.Context(), sub.update); err != ErrFollowed {
+	if err := withTokenIDs(f.feed())(t.Context(), sub.update); err != ErrFollowed {
 		t.Errorf("second subscriber: got error %v, want ErrFollowed", err)
 	}
 	steps := []struct {
@@ -171,7 +203,7 @@ func TestFollow_MatchesModelAfterRandomChanges(t *testing.T) {
 			p := &randomChanges{fleet: newFleet(t, size), Rand: rand.New(rand.NewPCG(seed, 1)),
 				incarnations: map[string]int64{}, learns: seed%2 == 0, groups: int(seed % 3)}
 			p.feed = p.fleet.feed()
-			sub := p.subscribe(p.feed.Follow)
+			sub := p.subscribe(withTokenIDs(p.feed))
 			for range 12 {
 				var last string
 				for range 1 + p.IntN(12) {
@@ -306,7 +338,7 @@ func TestFollow_NewServerDoesNotPublishPoolThatAllServersMount(t *testing.T) {
 	f.store(pool, prompt(1, 5))
 	pool.server = "b"
 	f.store(pool, prompt(1, 5))
-	sub := f.subscribe(f.feed().Follow)
+	sub := f.subscribe(withTokenIDs(f.feed()))
 	f.store(location{server: "a", model: "m"}, prompt(2, 1))
 	f.NotifyWatcher()
 	f.awaitInSync(sub, "all servers mount the pool")
@@ -336,7 +368,7 @@ func TestFollow_OmitsPartialChunks(t *testing.T) {
 		Contents: []directory.ChunkTokens{{Hash: end, Offset: 2 * size, Tokens: ids[2*size:]}},
 	})
 	f.store(location{server: "a", model: "m"}, prompt(2, 1))
-	sub := f.subscribe(f.feed().Follow)
+	sub := f.subscribe(withTokenIDs(f.feed()))
 	sub.awaitLen(3)
 	if c, found := sub.snapshot()[routers.ChunkID{Model: "m", Hash: string(end)}]; found {
 		t.Errorf("got partial chunk %+v, want only full chunks", c)
@@ -351,7 +383,7 @@ func TestFollow_RunsIfHashAlgorithmRejectsChunkSize(t *testing.T) {
 	}
 	ctx, stop := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer stop()
-	if err := feed.Follow(ctx, nil); err != nil {
+	if err := withTokenIDs(feed)(ctx, nil); err != nil {
 		t.Error(err)
 	}
 }
@@ -430,7 +462,7 @@ func TestFollowPlacements_RetractsChunksThatWereCollectedMeanwhile(t *testing.T)
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	newHashes, replaced := string(f.hashes(prompt(2, numChunks+1))), false
-	err := f.feed().Follow(ctx, func(batch []routers.Chunk) {
+	err := withTokenIDs(f.feed())(ctx, func(batch []routers.Chunk) {
 		sub.update(batch)
 		if len(sub.chunks) == 2*numChunks && !replaced { // The subscription is blocked until this call returns.
 			replaced = true

@@ -10,7 +10,7 @@ func TestLearn_PublishesChunksThatWereStoredWithoutTokenIDs(t *testing.T) {
 	f := newFleet(t, size)
 	f.register("a", "b")
 	feed := f.feed()
-	sub := f.subscribe(feed.Follow)
+	sub := f.subscribe(withTokenIDs(feed))
 	ids := prompt(1, 6)
 	f.store(location{server: "b", model: "m"}, ids[:size]) // only the first chunk has token IDs
 	f.Apply(&directory.Batch{Holder: location{server: "a"}.holder(), Seq: 1, Type: directory.Store,
@@ -27,7 +27,7 @@ func TestLearn_AcceptsChunkBeforeItsParent(t *testing.T) {
 	f := newFleet(t, size)
 	f.register("a")
 	feed := f.feed()
-	sub := f.subscribe(feed.Follow)
+	sub := f.subscribe(withTokenIDs(feed))
 	ids := prompt(1, 4)
 	feed.Learn(string(f.hashes(ids[:size])), ids[size:2*size])
 	f.store(location{server: "a", model: "m"}, ids)

@@ -14,7 +14,7 @@ func TestFollow_PublishesNothingForUnverifiedServer(t *testing.T) {
 	f.register("a", "b")
 	f.store(location{server: "a", model: "m"}, prompt(1, 1))
 	f.store(location{server: "b", model: "m"}, prompt(1, 1))
-	sub := f.subscribe(f.feed().Follow)
+	sub := f.subscribe(withTokenIDs(f.feed()))
 	awaitServers := func(want ...string) {
 		t.Helper()
 		memlog.Eventually(t, fmt.Sprintf("the chunk is published for exactly %v", want), func() bool {

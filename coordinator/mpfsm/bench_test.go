@@ -30,14 +30,14 @@ func BenchmarkEvents(b *testing.B) {
 	for _, ranks := range []int{1, 8} {
 		rnd := rand.New(rand.NewPCG(1, 1))
 		batches := []directory.Batch{stored(rnd, 1, keys, ranks)}
-		entry := EncodeEvents(0, batches)
+		entry := oldEvents(0, batches)
 		perKey := func(b *testing.B) {
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
 			b.ReportMetric(float64(len(entry))/keys, "B/key")
 		}
 		b.Run(fmt.Sprintf("encode/%d", ranks), func(b *testing.B) {
 			for b.Loop() {
-				EncodeEvents(0, batches)
+				oldEvents(0, batches)
 			}
 			perKey(b)
 		})
@@ -53,7 +53,7 @@ func BenchmarkEvents(b *testing.B) {
 			r := newReplica()
 			for seq := int64(1); b.Loop(); seq++ {
 				b.StopTimer()
-				entry := EncodeEvents(0, []directory.Batch{stored(rnd, seq, keys, ranks)})
+				entry := oldEvents(0, []directory.Batch{stored(rnd, seq, keys, ranks)})
 				b.StartTimer()
 				r.apply(entry)
 			}
@@ -70,11 +70,11 @@ func BenchmarkEvents(b *testing.B) {
 	}
 	b.Run("encode/sizes", func(b *testing.B) {
 		for b.Loop() {
-			EncodeEvents(0, []directory.Batch{one})
+			oldEvents(0, []directory.Batch{one})
 		}
 		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
 	})
-	entry := EncodeEvents(0, []directory.Batch{one})
+	entry := oldEvents(0, []directory.Batch{one})
 	b.Run("decode/sizes", func(b *testing.B) {
 		for b.Loop() {
 			if _, err := decoded(entry); err != nil {

@@ -55,7 +55,7 @@ var samples = []sample{
 	{"expire", EncodeExpire([]uint64{1, sampleID}, sampleReporters, 9),
 		&expire{registrationIDs: []uint64{1, sampleID}, silent: sampleReporters, at: 9}},
 	{"bind-chunk-size", EncodeBindChunkSize(256), &setChunkSize{size: 256}},
-	{"events", EncodeEvents(1, sampleBatches(), samplePosition),
+	{"events", oldEvents(1, sampleBatches(), samplePosition),
 		&events{generation: 1, positions: []directory.Position{samplePosition}, batches: sampleDecoded()}},
 	{"quota", EncodeQuota("tenant-a", 1<<30), &quota{Salt: "tenant-a", Bytes: 1 << 30}},
 	{"default-quota", EncodeDefaultQuota(directory.NoQuota), &defaultQuota{bytes: directory.NoQuota}},
@@ -242,8 +242,8 @@ func TestSection_Golden(t *testing.T) {
 	batches := sampleBatches()[:2]
 	batches[1].Runs = nil
 	batches[1].Seq = 5 // a gap
-	r.apply(EncodeEvents(2, batches, samplePosition))
-	r.apply(EncodeEvents(2, batches[:1]))
+	r.apply(oldEvents(2, batches, samplePosition))
+	r.apply(oldEvents(2, batches[:1]))
 	state := r.plane.Capture()
 	defer state.Release()
 	golden(t, "section.v1", slices.Concat(slices.Collect(cloned(state.Parts()))...))
@@ -566,9 +566,9 @@ func TestPlane_RejectsBatchesOfASourceBeyondThePositionLimit(t *testing.T) {
 		source string
 		want   directory.Verdict
 	}{{"7", directory.Applied}, {"one more", directory.Refused}} {
-		r.apply(EncodeEvents(0, nil, positions...))
+		r.apply(oldEvents(0, nil, positions...))
 		verdicts, err := DecodeVerdicts(
-			r.apply(EncodeEvents(0, batches, directory.Position{Source: c.source, Next: 2})))
+			r.apply(oldEvents(0, batches, directory.Position{Source: c.source, Next: 2})))
 		advanced := r.plane.Directory.Position(c.source) == 2
 		wantAdvanced := c.want == directory.Applied
 		if err != nil || !slices.Equal(verdicts, []directory.Verdict{c.want, c.want}) || advanced != wantAdvanced {

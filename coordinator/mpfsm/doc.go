@@ -4,11 +4,11 @@
 // Usage:
 //
 //	dir := &directory.Directory{}
-//	state := fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: dir}}})
-//	applied, err := node.Submit(ctx, coordinator.EncodeRegister(r, 0))
-//	registered, err := coordinator.DecodeRegistered(applied.Result)
-//	applied, err = node.Submit(ctx, coordinator.EncodeEvents(generation, batches))
-//	verdicts, err := coordinator.DecodeVerdicts(applied.Result)
+//	state := fsm.New(fsm.Options{Planes: []fsm.Plane{mpfsm.Plane{Directory: dir}}})
+//	applied, err := node.Submit(ctx, mpfsm.EncodeRegister(r, 0))
+//	registered, err := mpfsm.DecodeRegistered(applied.Result)
+//	applied, err = node.Submit(ctx, mpfsm.EncodeReportsAt(dir, now, batches))
+//	verdicts, err := mpfsm.DecodeVerdicts(applied.Result)
 //
 // The files entry_*.go have the log entries, and the files snapshot*.go have the snapshot blocks. A function that takes
 // a *codec.Fields describes a wire format once for both directions: it decodes if the field In is set, and encodes

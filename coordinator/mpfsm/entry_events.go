@@ -26,13 +26,6 @@ type events struct {
 	ordered bool
 }
 
-// EncodeEvents returns the entry that applies batches in order. The entry must not exceed fsm.MaxEntry: use
-// EventsSize to estimate a batch, and SplitBatch to split a large one. generation is the generation of token IDs
-// (directory.Directory.CurrentGeneration). positions are the offsets up to which the batches' sources have been read.
-func EncodeEvents(generation uint64, batches []directory.Batch, positions ...directory.Position) []byte {
-	return encodeEvents(&events{generation: generation, positions: positions, batches: batches})
-}
-
 // encodeEvents encodes e in the oldest version that can represent it.
 func encodeEvents(e *events) []byte {
 	if e.ordered && slices.ContainsFunc(e.batches, func(b directory.Batch) bool { return b.Volatile }) {
@@ -51,7 +44,9 @@ func encodeEvents(e *events) []byte {
 }
 
 // EncodeReportsAt returns the entry for batches that MP servers have just sent, and records at as the time at which
-// their chunks were used. Unlike EncodeEvents, it omits keys that exceed a limit (directory.Directory.Prepare).
+// their chunks were used. It omits keys that exceed a limit (directory.Directory.Prepare). positions are the offsets up
+// to which the batches' sources have been read. The entry must not exceed fsm.MaxEntry: use EventsSize to estimate a
+// batch, and SplitBatch to split a large one.
 //
 // Ownership: it may replace the Runs slice of each batch, but does not modify the original slice.
 func EncodeReportsAt(d *directory.Directory, at time.Time, batches []directory.Batch,

@@ -108,7 +108,7 @@ func checkPartsEqualBatch(t *testing.T, shape batchShape, b directory.Batch, par
 	totalBytes := 0
 	var keys []chunks.Key
 	for i := range parts {
-		size := len(EncodeEvents(0, parts[i:i+1]))
+		size := len(oldEvents(0, parts[i:i+1]))
 		if size > maxPartBytes+batchCost {
 			t.Errorf("part %d: got %d bytes, want it to fit into an entry", i, size)
 		}

@@ -50,7 +50,7 @@ func TestGuard_DelayedDuplicateDoesNotUndoANewerWrite(t *testing.T) {
 		},
 		"forgetting": {
 			old:   EncodeForget("mp-node-1", 10),
-			newer: [][]byte{EncodeEvents(0, []directory.Batch{onDisk})},
+			newer: [][]byte{oldEvents(0, []directory.Batch{onDisk})},
 		},
 		"quota": {
 			old:   EncodeQuota("a", 1),

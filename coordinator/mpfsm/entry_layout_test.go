@@ -38,7 +38,7 @@ func checkLayoutGolden(t *testing.T, name string, update topology.Update) {
 	}
 
 	r := newReplica()
-	r.apply(EncodeEvents(0, []directory.Batch{{
+	r.apply(oldEvents(0, []directory.Batch{{
 		Holder: chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true},
 		Seq:    1, Type: directory.Store, Families: []chunks.Family{sampleFamily},
 		Runs: []chunks.Run{{Ranks: 1, Size: 4096, Hashes: []byte("hash-001")}},

@@ -26,7 +26,7 @@ func TestLost_RemovesOnlyTheNamedPlacements(t *testing.T) {
 	family := chunks.Family{Model: "m", Salt: "t", Group: 3, Width: 2}
 	family.Ranks, _ = chunks.SplitRank(chunks.KVRank(2, 0))
 	for i, holder := range []chunks.Holder{disk, pool} {
-		apply(EncodeEvents(0, []directory.Batch{{
+		apply(oldEvents(0, []directory.Batch{{
 			Holder: holder, Seq: int64(i + 1), Type: directory.Store, Families: []chunks.Family{family},
 			Runs: []chunks.Run{{Ranks: 0b11, Size: 1, Hashes: []byte("0a1b")}},
 		}}))

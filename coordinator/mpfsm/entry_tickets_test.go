@@ -107,7 +107,7 @@ func TestTicket_NewerWriteWinsInEitherOrder(t *testing.T) {
 			r := newReplica()
 			r.apply(EncodeBindChunkSize(256))
 			r.apply(registerAt(1, 10))
-			r.apply(EncodeEvents(0, []directory.Batch{onDisk}))
+			r.apply(oldEvents(0, []directory.Batch{onDisk}))
 			return r
 		}
 		want := setUp()

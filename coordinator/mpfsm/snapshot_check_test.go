@@ -29,7 +29,7 @@ func (r *replica) checkDigest(t *testing.T) statecheck.Digest {
 // Builds of one scheme compare their digests. If this test fails, increase statecheck.Scheme, and add the new sum.
 func TestSumPlacements_IsFixedByTheScheme(t *testing.T) {
 	r := newReplica()
-	r.apply(EncodeEvents(0, []directory.Batch{stored(rand.New(rand.NewPCG(1, 1)), 1, 64, 2)}))
+	r.apply(oldEvents(0, []directory.Batch{stored(rand.New(rand.NewPCG(1, 1)), 1, 64, 2)}))
 	state := r.plane.Capture()
 	defer state.Release()
 	want := map[int]uint64{1: 0xf6f4fb329281465a}[statecheck.Scheme]
@@ -40,7 +40,7 @@ func TestSumPlacements_IsFixedByTheScheme(t *testing.T) {
 
 func TestSumPlacements_StopsWhenCanceled(t *testing.T) {
 	r := newReplica()
-	r.apply(EncodeEvents(0, []directory.Batch{stored(rand.New(rand.NewPCG(1, 1)), 1, 64, 2)}))
+	r.apply(oldEvents(0, []directory.Batch{stored(rand.New(rand.NewPCG(1, 1)), 1, 64, 2)}))
 	state := r.plane.Capture()
 	defer state.Release()
 	ctx, cancel := context.WithCancel(t.Context())

@@ -83,7 +83,7 @@ func TestSnapshot_LoadsFromManyPartsThatShareOneBuffer(t *testing.T) {
 			keys = append(keys, chunks.Key{Hash: hash, Model: strings.Repeat("m", 100), Rank: chunks.KVRank(1, 0)})
 		}
 		generation := uint64(seq / 15) // The last five batches go to a second generation of token IDs.
-		r.apply(EncodeEvents(generation, []directory.Batch{batch}))
+		r.apply(oldEvents(generation, []directory.Batch{batch}))
 		r.apply(EncodePins(rnd.Uint64(), keys, 1))
 	}
 	state := r.plane.Capture()

@@ -85,7 +85,8 @@ func TestHealer_LargeFleet(t *testing.T) {
 				unreachable[holder.Instance] = true
 			}
 			l.commit(mpfsm.EncodeRegister(directory.Registration{ID: holder.Instance, Lease: uint64(i + 1)}, 0))
-			l.commit(mpfsm.EncodeEvents(0, []directory.Batch{{Holder: holder, Seq: 1, Type: directory.Config}}))
+			config := directory.Batch{Holder: holder, Seq: 1, Type: directory.Config}
+			l.commit(mpfsm.EncodeReportsAt(l.dir, time.Now(), []directory.Batch{config}))
 		}
 		l.lead()
 		time.Sleep(20 * time.Minute)

@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Package cluster tests bootstrapping, joining and leaving with complete replicas. These tests cover races that are
@@ -102,6 +103,7 @@ func newEmptyMember(t *testing.T, net *memnet.Network, id string) (*Membership, 
 		m, err = Load(Config{
 			NodeID: id, JoinURLs: []string{"http://n1:9000"}, Expect: 3,
 			Port: p, Cluster: cluster, Files: files, Log: hclog.NewNullLogger(),
+			Members: func() []registry.Member { return nil },
 		})
 		if err != nil {
 			t.Fatal(err)

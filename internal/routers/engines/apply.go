@@ -256,5 +256,4 @@ func (idx *index) applyCleared(c *rankCache) {
 	if !diskBelongsToLMCache {
 		idx.clearTier(c, tierDisk)
 	}
-	c.pod.clearedSinceStart = true
 }

@@ -4,7 +4,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
-	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 // DefaultMemory is the default of Options.Memory, in bytes.
@@ -25,8 +24,7 @@ type Options struct {
 	// track chunks.
 	Texts PrefixStore
 	// Changed is called with a pod's address when routers need a resync of the pod: the engine has restarted, cleared
-	// its cache or been removed, or SelfPublishedTiers has changed for a tier other than the GPU. Changed must not
-	// block.
+	// its cache or been removed, or has started to publish a tier other than the GPU. Changed must not block.
 	Changed func(pod string)
 	// ModelLearned is called when the model of a pod has become known to ModelOf. It must not block either.
 	ModelLearned func()
@@ -96,22 +94,6 @@ func newWithTransport(o Options, t transport) (*Engines, error) {
 		e.log.Error("cannot reload the --vllm-events file; keeping the previous version", "error", err)
 	})
 	return e, err
-}
-
-// SelfPublishedTiers returns the tiers for which the engine at the given address publishes its own KV events. The
-// result is 0 for an unknown pod.
-func (e *Engines) SelfPublishedTiers(pod string) routers.Tiers {
-	e.index.mu.RLock()
-	defer e.index.mu.RUnlock()
-	p := e.pods[pod]
-	switch {
-	case p == nil:
-		return 0
-	case p.clearedSinceStart:
-		return p.publishedTiers & routers.GPU
-	default:
-		return p.publishedTiers
-	}
 }
 
 // ModelOf returns the model name of a pod, from its configuration or its event topic, or "" if that is unknown.

@@ -120,7 +120,6 @@ func (idx *index) handleRestart(c *rankCache) {
 	idx.mu.Lock()
 	defer idx.mu.Unlock()
 	idx.counts.Restarts++
-	c.pod.clearedSinceStart = false
 	idx.clearAllTiers(c)
 }
 

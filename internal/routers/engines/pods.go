@@ -28,10 +28,6 @@ type pod struct {
 	model string
 	// publishedTiers is the set of tiers for which the engine has published blocks that routers can use.
 	publishedTiers routers.Tiers
-	// clearedSinceStart is true if the engine's current process has sent AllBlocksCleared. Routers then forget all of
-	// the pod's tiers, but the engine does not republish the chunks that survive in LMCache. kvctrl must therefore
-	// publish the tiers other than the GPU again. The resulting duplicate events are harmless.
-	clearedSinceStart bool
 }
 
 // mayRunModel reports whether the engine runs the given model, or runs a model whose name is unknown.
@@ -171,5 +167,5 @@ func (e *Engines) unsubscribe(p *pod) {
 	e.index.mu.Lock()
 	delete(e.pods, p.address)
 	e.index.mu.Unlock()
-	e.requestResync(p.address) // SelfPublishedTiers is now 0 for the pod
+	e.requestResync(p.address)
 }

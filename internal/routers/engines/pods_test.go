@@ -2,13 +2,10 @@ package engines
 
 import (
 	"os"
-	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
 func TestServe_FollowsValidAndStableVersionsOfTheFile(t *testing.T) {
@@ -19,11 +16,10 @@ func TestServe_FollowsValidAndStableVersionsOfTheFile(t *testing.T) {
 		twoRanks.Ranks = 2
 		path := writeEnginesFile(t, map[string]Pod{"a:1": oneRank})
 
-		var e *Engines
-		var tiersAtResync []routers.Tiers // SelfPublishedTiers of a:1 at each of its resyncs
+		resyncs := 0 // of a:1
 		recordResync := func(pod string) {
 			if pod == "a:1" {
-				tiersAtResync = append(tiersAtResync, e.SelfPublishedTiers(pod))
+				resyncs++
 			}
 		}
 		e, err := newWithTransport(Options{File: path, Changed: recordResync}, publisher)
@@ -59,14 +55,14 @@ func TestServe_FollowsValidAndStableVersionsOfTheFile(t *testing.T) {
 		time.Sleep(reconcileInterval / 2)
 		overwriteEnginesFile(t, path, map[string]Pod{"a:1": oneRank, "b:1": twoRanks})
 		wantPods("after the file was rewritten", 2)
-		if len(tiersAtResync) > 0 {
-			t.Errorf("got %d resyncs of a:1 from a partly written file, want none", len(tiersAtResync))
+		if resyncs > 0 {
+			t.Errorf("got %d resyncs of a:1 from a partly written file, want none", resyncs)
 		}
 
 		overwriteEnginesFile(t, path, map[string]Pod{"b:1": oneRank})
 		wantPods("after one pod was removed and the other changed", 1)
-		if !slices.Equal(tiersAtResync, []routers.Tiers{0}) {
-			t.Errorf("got self-published tiers %b at the resyncs of the removed pod, want [0]", tiersAtResync)
+		if resyncs != 1 {
+			t.Errorf("got %d resyncs of the removed pod, want 1", resyncs)
 		}
 	})
 }

@@ -10,7 +10,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 )
 
@@ -38,12 +37,6 @@ func TestStream_ReplaysBufferedBatchesOnConnect(t *testing.T) {
 			s.wantGPUPrefix("after a live batch", 1, 16)
 			wantKnown("after a live batch", "llama", true)
 			wantKnown("after a live batch", "other", false)
-
-			for address, want := range map[string]routers.Tiers{singlePodAddress: routers.GPU, "10.0.0.2:8000": 0} {
-				if got := s.SelfPublishedTiers(address); got != want {
-					t.Errorf("got self-published tiers %b for %s, want %b", got, address, want)
-				}
-			}
 		})
 	}
 }
@@ -161,39 +154,38 @@ func TestStream_KeepsBlocksOfUnreachableEngineUntilTimeoutOrRefusal(t *testing.T
 
 // The connector's events are recorded from LMCache. vLLM's own offloading does not count, because it does not describe
 // LMCache's contents.
-func TestSelfPublishedTiers_IncludesConnectorTierUntilCacheIsCleared(t *testing.T) {
+func TestServe_RequestsResyncForConnectorTierAndClearedCache(t *testing.T) {
 	connectorEvents := readRecordedEvents(t, "lmcache-mp/chunk-256-cpu")
 	publisher := newFakePublisher(100)
 	runWithSinglePod(t, publisher, withoutReplay, func(t *testing.T, s *singlePod) {
-		wantState := func(when string, wantTiers routers.Tiers, wantResyncs int) {
+		wantResyncs := func(when string, want int) {
 			t.Helper()
 			synctest.Wait()
-			if got := s.SelfPublishedTiers(singlePodAddress); got != wantTiers || s.numResyncs != wantResyncs {
-				t.Errorf("%s: got tiers %b and %d resyncs, want %b and %d",
-					when, got, s.numResyncs, wantTiers, wantResyncs)
+			if s.numResyncs != want {
+				t.Errorf("%s: got %d resyncs, want %d", when, s.numResyncs, want)
 			}
 		}
-		wantState("at the start", 0, 0)
+		wantResyncs("at the start", 0)
 
 		offloaded := storedBlock(1, 0)
 		offloaded.Tokens = nil
 		offloaded.Medium = "CPU"
 		publisher.publish(storedBlock(1, 0), offloaded)
-		wantState("after vLLM's own events", routers.GPU, 0) // kvctrl never publishes the GPU tier, so no resync
+		wantResyncs("after vLLM's own events", 0) // kvctrl never publishes the GPU tier, so no resync
 
 		publisher.publish(connectorEvents...)
-		wantState("after the first connector event", routers.GPU|routers.CPU, 1)
+		wantResyncs("after the first connector event", 1)
 		publisher.publish(connectorEvents...)
-		wantState("after the second connector event", routers.GPU|routers.CPU, 1)
+		wantResyncs("after the second connector event", 1)
 
 		publisher.publish(kvevents.Event{Kind: kvevents.Cleared})
-		wantState("after the cache was cleared", routers.GPU, 2)
+		wantResyncs("after the cache was cleared", 2)
 		publisher.publish(connectorEvents...)
-		wantState("after a later connector event", routers.GPU, 2) // the engine does not republish older chunks
+		wantResyncs("after a later connector event", 2)
 
 		publisher.disconnect(syscall.ECONNREFUSED)
 		time.Sleep(time.Second)
-		wantState("after the process has exited", routers.GPU|routers.CPU, 3)
+		wantResyncs("after the process has exited", 3)
 	})
 }
 

@@ -22,10 +22,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/routehealth"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
@@ -37,7 +37,7 @@ import (
 
 // MaxShutdownTime is the longest time that a graceful shutdown takes.
 const MaxShutdownTime = commandDrainTimeout + commandHoldTime + transferTimeout +
-	httpapi.DefaultDrainTimeout + httpapi.ShutdownGracePeriod + nodeCloseTimeout
+	rest.DefaultDrainTimeout + rest.ShutdownGracePeriod + nodeCloseTimeout
 
 // nodeCloseTimeout limits the last step of a graceful shutdown, which closes the Raft node after the leadership
 // transfer and after the servers have stopped.
@@ -265,13 +265,13 @@ func (p *process) listen(s *replica.Server, name string, serve func(context.Cont
 func (c Config) maxConns() int {
 	var files syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
-		return httpapi.DefaultMaxConns
+		return rest.DefaultMaxConns
 	}
 	servers := uint64(1)
 	if c.Controller && c.Coordinator.Addr != "" {
 		servers = 2
 	}
-	return int(max(min(files.Cur/2/servers, httpapi.DefaultMaxConns), 1))
+	return int(max(min(files.Cur/2/servers, rest.DefaultMaxConns), 1))
 }
 
 // advertisedURL returns the REST URL that this replica advertises. If the REST server listens on a wildcard address,

@@ -27,6 +27,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/query"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/routehealth"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -226,6 +227,14 @@ func (p *process) registeredInstances() (all []podmap.Instance) {
 	return all
 }
 
+// restOptions returns the options that the REST servers of both planes have in common.
+func (p *process) restOptions() rest.Options {
+	return rest.Options{
+		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, TLSServerCA: p.TLSServerCA,
+		PageNames: p.Access.PageNames, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
+	}
+}
+
 // addController adds the controller plane, which serves engines with in-process LMCache.
 func (p *process) addController() error {
 	exec, err := executor.New(executor.Options{
@@ -256,18 +265,13 @@ func (p *process) addController() error {
 	}
 	workers := ingest.New(options)
 	p.closers = append(p.closers, func() { workers.Close() })
-	rest, err := httpapi.New(httpapi.Options{
-		Addr:        net.JoinHostPort(p.Host, strconv.Itoa(p.Port)),
-		TLSCert:     p.TLSCert,
-		TLSKey:      p.TLSKey,
-		TLSClientCA: p.TLSCA,
-		TLSServerCA: p.TLSServerCA,
-		PageNames:   p.Access.PageNames,
-		Access:      p.access,
-		Pace:        p.rateLimiter,
-		MaxBody:     p.MaxBody,
-		MaxConns:    p.maxConns(),
-
+	restOptions := p.restOptions()
+	restOptions.Addr = net.JoinHostPort(p.Host, strconv.Itoa(p.Port))
+	restOptions.Logger = p.log.Named("http")
+	server, err := httpapi.New(httpapi.Options{
+		Options:  restOptions,
+		Access:   p.access,
+		Pace:     p.rateLimiter,
 		Node:     p.node,
 		Clock:    p.node.Clock(),
 		State:    p.state,
@@ -280,7 +284,6 @@ func (p *process) addController() error {
 		Planes:   &p.planes,
 		Metrics:  p.metrics,
 		Profiler: newProfiler(),
-		Logger:   p.log.Named("http"),
 
 		WorkerDeadline:    p.WorkerDeadline,
 		Environ:           os.Environ(),
@@ -291,15 +294,15 @@ func (p *process) addController() error {
 	if err != nil {
 		return Error{err}
 	}
-	rest.AddLeaderCheck(exec.Problems)
-	p.closers = append(p.closers, func() { rest.Close(context.Background()) })
+	server.AddLeaderCheck(exec.Problems)
+	p.closers = append(p.closers, func() { server.Close(context.Background()) })
 	if p.Controller && !p.dryRun {
 		if listensForWorkers {
 			if err := workers.Open(); err != nil {
 				return err
 			}
 		}
-		if err := p.listen(rest.Server, "rest", rest.Serve); err != nil {
+		if err := p.listen(server.Server, "rest", server.Serve); err != nil {
 			return err
 		}
 		if at := workers.Ports(); listensForWorkers {
@@ -309,8 +312,8 @@ func (p *process) addController() error {
 	p.serve = append(p.serve, workers.Serve)
 	p.planes.AddCheck(func() []problem.Finding { return ingestProblems(workers.Stats(), time.Now()) })
 	p.disconnects = append(p.disconnects, workers.DisconnectWorkers)
-	p.rest = append(p.rest, rest.Server)
-	p.peers["/rest/"] = rest.PeerHandler()
+	p.rest = append(p.rest, server.Server)
+	p.peers["/rest/"] = server.PeerHandler()
 	p.peers["/ingest/"] = workers.PeerHandler()
 	p.tasks = append(p.tasks, exec.LeaderTasks()...)
 	p.tasks = append(p.tasks,
@@ -365,10 +368,9 @@ func (p *process) newCoordinatorPlane() (err error) {
 // addCoordinator adds the parts of the coordinator plane, which serves LMCache's MP servers.
 func (p *process) addCoordinator() error {
 	parts, err := p.coordinator.Assemble(api.Options{
-		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, TLSServerCA: p.TLSServerCA,
-		PageNames: p.Access.PageNames, Access: p.access, Pace: p.rateLimiter, Planes: &p.planes,
+		Options: p.restOptions(), Access: p.access, Pace: p.rateLimiter, Planes: &p.planes,
 		Query: p.query, Engines: p.engines, PodMap: p.podMap, Routing: p.routeMonitor.Report,
-		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(), Version: p.Version, Profiler: newProfiler(),
+		Metrics: p.metrics, Version: p.Version, Profiler: newProfiler(),
 	})
 	if err != nil {
 		return Error{err}
