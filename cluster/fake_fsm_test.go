@@ -16,7 +16,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
-	"github.com/kvctrl/kvctrl/internal/syncutil/indexwait"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -24,7 +23,7 @@ import (
 // ignores all other entries.
 type fakeFSM struct {
 	onPersist func() // if set, called while a snapshot is written
-	applied   indexwait.Mark
+	applied   fsm.Watermark
 
 	mu      sync.Mutex
 	log     []string

@@ -5,7 +5,7 @@ import (
 	"sort"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
-	"github.com/kvctrl/kvctrl/internal/prompt/prompthash"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/internal/syncutil/warmpool"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -150,10 +150,10 @@ func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKi
 }
 
 // head returns the registry.Mark.Head of the command's prompt.
-func (op *operation) head() uint64 { return prompthash.Sum(op.prompt.Prefix(prompthash.HeadTokens)) }
+func (op *operation) head() uint64 { return prompt.Hash(op.prompt.Prefix(prompt.HeadTokens)) }
 
 // promptKey returns the key of a registry.MarkCompressedPrompt for the command's prompt.
-func (op *operation) promptKey() registry.Key { return registry.Key(prompthash.Sum(op.prompt)) }
+func (op *operation) promptKey() registry.Key { return registry.Key(prompt.Hash(op.prompt)) }
 
 // without returns the keys that are not in except.
 func without(keys, except []registry.Key) []registry.Key {

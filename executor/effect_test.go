@@ -110,9 +110,9 @@ func TestDo_UnknownLocation(t *testing.T) {
 	} {
 		for _, c := range []Command{
 			{Kind: registry.CommandClear},
-			{Kind: registry.CommandPin, Tokens: prompt(1)},
-			{Kind: registry.CommandCompress, Method: "cachegen", Tokens: prompt(1)},
-			{Kind: registry.CommandMove, Tokens: prompt(1), Dest: registry.Target{Instance: "to", Location: cpu}},
+			{Kind: registry.CommandPin, Tokens: promptOf(1)},
+			{Kind: registry.CommandCompress, Method: "cachegen", Tokens: promptOf(1)},
+			{Kind: registry.CommandMove, Tokens: promptOf(1), Dest: registry.Target{Instance: "to", Location: cpu}},
 		} {
 			t.Run(fmt.Sprint(tt.name, " ", c.Kind), func(t *testing.T) {
 				f := newFixture(t, Options{})
@@ -158,7 +158,7 @@ func TestDo_WithoutTokens(t *testing.T) {
 	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
 		f.startEngine("a", replyTokens(0))
 		c := compressOf("a", 0)
-		for _, c.Tokens = range []*[]lmcache.Token{nil, prompt(0)} {
+		for _, c.Tokens = range []*[]lmcache.Token{nil, promptOf(0)} {
 			wantWarnings(t, f.wantDone(c, 0), `has no "tokens"`)
 		}
 	})

@@ -282,7 +282,7 @@ func keysOfSize(size int) KeysOf {
 	}
 }
 
-func prompt(tokens int) *[]lmcache.Token { return new(lmcache.TokensOf(make([]int64, tokens)...)) }
+func promptOf(tokens int) *[]lmcache.Token { return new(lmcache.TokensOf(make([]int64, tokens)...)) }
 
 func cpuOf(instance string) registry.Target {
 	return registry.Target{Instance: instance, Location: cpu}
@@ -298,11 +298,11 @@ func clearWithID(id string) Command {
 }
 
 func pinOf(instance string, tokens int) Command {
-	return Command{Kind: registry.CommandPin, Source: cpuOf(instance), Tokens: prompt(tokens)}
+	return Command{Kind: registry.CommandPin, Source: cpuOf(instance), Tokens: promptOf(tokens)}
 }
 
 func moveOf(from, to string, tokens int) Command {
-	return Command{Kind: registry.CommandMove, Source: cpuOf(from), Dest: cpuOf(to), Tokens: prompt(tokens)}
+	return Command{Kind: registry.CommandMove, Source: cpuOf(from), Dest: cpuOf(to), Tokens: promptOf(tokens)}
 }
 
 func copyOf(from, to string, tokens int) Command {

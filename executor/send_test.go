@@ -111,7 +111,7 @@ func TestDo_RecordsEachWorkersResult(t *testing.T) {
 	inVirtualTime(t, Options{Deadline: time.Minute}, func(t *testing.T, f *fixture) {
 		f.startEngine("i", replyTokens(5), replyWith(&lmcache.ErrorMsg{Error: "Worker error: 'cachegen'"}), noReply)
 		c := Command{Kind: registry.CommandCompress, Source: registry.Target{Instance: "i", Location: "L"},
-			Method: "cachegen", Tokens: prompt(4), Deadline: 100 * time.Millisecond}
+			Method: "cachegen", Tokens: promptOf(4), Deadline: 100 * time.Millisecond}
 		ev := f.wantFailure(c, registry.EventPartial, CausePartial, "")
 		result := func(rank int64, state registry.EventState, tokens int64, text string) registry.WorkerOutcome {
 			return registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: "i", Worker: rank}, State: state,

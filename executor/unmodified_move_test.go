@@ -134,7 +134,7 @@ func TestMove_FromDiskNeedsRoom(t *testing.T) {
 		f.wantFailure(c, registry.EventFailed, CauseNoRoom, "at most 12 tokens")
 
 		// Two do, and they stay in the CPU cache.
-		c.Tokens = prompt(twoChunks)
+		c.Tokens = promptOf(twoChunks)
 		f.locked(func() { f.engines["a"].remove(cpu, unrelated[1:]...) }) // evicted by the move
 		f.wantDone(c, twoChunks)
 
@@ -163,7 +163,7 @@ func TestMove_FromDiskWithSharedPrefix(t *testing.T) {
 		f.add(source, 1)
 
 		// The second prompt fills the CPU cache, so the first one is left only on disk.
-		source.serve(f.keys(*prompt(20 * chunkSize)))
+		source.serve(f.keys(*promptOf(20 * chunkSize)))
 		source.serve(f.keys(*withOtherPrompt(pinOf("", 32*chunkSize)).Tokens))
 		f.settle()
 		f.wantDone(copyFromDisk("small", "plugin-b", 12*chunkSize), 12*chunkSize)

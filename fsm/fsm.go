@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
-	"github.com/kvctrl/kvctrl/internal/syncutil/indexwait"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -44,7 +43,7 @@ type FSM struct {
 
 	// registry is swapped whole by Restore. Readers load it for each request.
 	registry atomic.Pointer[registry.Registry]
-	applied  indexwait.Mark // published after the registry has changed
+	applied  Watermark // published after the registry has changed
 
 	// Used only by raft's FSM goroutine.
 	dec     decoder

@@ -10,15 +10,15 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// tokenPool reuses the token slices of lookups, unless they hold more than promptlimit.Pooled tokens.
+// tokenPool reuses the token slices of lookups, unless they hold more than prompt.MaxPooledTokens tokens.
 var tokenPool = sync.Pool{New: func() any { return new([]int64) }}
 
 // lookup handles POST /lookup: it returns the instances that hold a prefix of a prompt.
@@ -72,7 +72,7 @@ func (s *Server) appendLookupResponse(body, into []byte, counted bool, fresh fun
 }
 
 func putTokens(slice *[]int64) {
-	if cap(*slice) <= promptlimit.Pooled {
+	if cap(*slice) <= prompt.MaxPooledTokens {
 		tokenPool.Put(slice)
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
-	"github.com/kvctrl/kvctrl/internal/prompt/prompthash"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -20,7 +20,7 @@ func (r *rig) markPrompt(instance string, kind registry.MarkKind, tokens []int64
 	r.t.Helper()
 	change := registry.MarkChange{
 		Target: registry.Target{Instance: instance, Location: registry.CPULocation}, Ranks: []int64{1}, Kind: kind,
-		Head: prompthash.Head(lmcache.TokensOf(tokens...)), Evictions: evictions,
+		Head: prompt.HeadHash(lmcache.TokensOf(tokens...)), Evictions: evictions,
 	}
 	for _, key := range chain(r.t, "builtin@0", tokens) {
 		change.Keys = append(change.Keys, registry.Key(key))

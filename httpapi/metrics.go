@@ -7,7 +7,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvctrl/kvctrl/executor"
-	"github.com/kvctrl/kvctrl/httpapi/limitreport"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
@@ -28,7 +27,7 @@ func (s *Server) registerMetrics() {
 		return slices.Concat(s.opts.State.Registry().LimitUsage(), s.LimitUsage(), sample.executor.Limits)
 	}
 	s.Metrics.MustRegister(scrape.New(s.sample, lmcacheMetrics(), ingestMetrics(),
-		registryMetrics(), commandMetrics(), hashMetrics(), limitreport.Metrics("kvctrl_", limitUsage), []family{
+		registryMetrics(), commandMetrics(), hashMetrics(), replica.LimitMetrics("kvctrl_", limitUsage), []family{
 			scrape.Spread("kvctrl_lookup_seconds",
 				"Time to hash a prompt and search for its chunks, excluding HTTP handling.",
 				func(*sample) histogram.Snapshot { return s.lookupSeconds.Snapshot() }),

@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/prompt/pinttl"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -179,10 +179,10 @@ var bodyPin = slices.Concat(rest.Schema{
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc, Shape: rest.Int64s},
 	fieldEventID,
 }, scopeFields, rest.Schema{
-	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Most: pinttl.MaxSeconds,
+	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Most: prompt.MaxTTLSeconds,
 		Doc: "End the pin after this time, which needs the engine plugin. Repeating a pin replaces its expiry. " +
 			"Default: 0, which pins the prompt until it is unpinned."},
-	rest.Misspelled(pinttl.Lookalikes, pinttl.Hint),
+	rest.Misspelled(prompt.TTLLookalikes, prompt.TTLHint),
 })
 
 var bodyCompress = slices.Concat(rest.Schema{

@@ -8,8 +8,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
+	"github.com/kvctrl/kvctrl/httpapi/history"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -46,7 +46,7 @@ func (s *Server) historyStats() replica.HistoryCounters {
 }
 
 // storageSample sums up the L2 pools. It uses the limits that this replica knows, so that sampling sends no requests.
-func (s *Server) storageSample() *charts.Storage {
+func (s *Server) storageSample() *history.Storage {
 	dir := s.opts.Directory
 	pools := evict.ListPools(dir.Chunks(), dir.Capacities())
 	if len(pools) == 0 {
@@ -56,7 +56,7 @@ func (s *Server) storageSample() *charts.Storage {
 	if s.opts.Commander != nil {
 		report = s.opts.Commander.LocalStorageReport()
 	}
-	var sample charts.Storage
+	var sample history.Storage
 	for i, limit := range l2policy.PoliciesOf(report).Limits(evict.Describe(dir, pools)) {
 		pool := pools[i]
 		if limit.Bytes == 0 {
@@ -75,15 +75,15 @@ func (s *Server) storageSample() *charts.Storage {
 
 // historyMarks returns the newest drains, and the starts of the running MP servers. A server's incarnation is its start
 // time in Unix seconds. Unlike a registration, it changes only with the process.
-func (s *Server) historyMarks() (marks []charts.Mark) {
+func (s *Server) historyMarks() (marks []history.Mark) {
 	isDrain := func(job *directory.Job) bool { return job.Kind == registry.CommandDrain }
-	for _, job := range s.opts.Directory.NewestJobs(isDrain, charts.MaxMarks) {
+	for _, job := range s.opts.Directory.NewestJobs(isDrain, history.MaxMarks) {
 		marks = append(marks,
-			charts.Mark{Kind: charts.MarkDrain, Subject: job.Server.ID, Time: int64(job.Created) / 1000})
+			history.Mark{Kind: history.MarkDrain, Subject: job.Server.ID, Time: int64(job.Created) / 1000})
 	}
 	for _, server := range s.opts.Directory.ActiveReporters() {
 		marks = append(marks,
-			charts.Mark{Kind: charts.MarkStart, Subject: server.Instance, Time: server.Incarnation * 1000})
+			history.Mark{Kind: history.MarkStart, Subject: server.Instance, Time: server.Incarnation * 1000})
 	}
 	return marks
 }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
-	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
+	"github.com/kvctrl/kvctrl/httpapi/history"
 )
 
 func TestHistory_SamplesStorageAndServerStarts(t *testing.T) {
@@ -28,7 +28,7 @@ func TestHistory_SamplesStorageAndServerStarts(t *testing.T) {
 		}
 		wantStart := func(ms int64) {
 			t.Helper()
-			want := []charts.Mark{{Time: ms, Kind: charts.MarkStart, Subject: "mp-1"}}
+			want := []history.Mark{{Time: ms, Kind: history.MarkStart, Subject: "mp-1"}}
 			if got := r.api.historyStats().Marks; !slices.Equal(got, want) {
 				t.Errorf("got %v, want %v", got, want)
 			}

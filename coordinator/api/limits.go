@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/httpapi/limitreport"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -16,7 +15,7 @@ import (
 
 // limitFeature returns the metrics of how much of each limit is in use.
 func limitFeature() feature {
-	return feature{metrics: limitreport.Metrics("kvctrl_coordinator_",
+	return feature{metrics: replica.LimitMetrics("kvctrl_coordinator_",
 		func(sample *planeSample) []limits.Usage { return slices.Concat(sample.limits(), sample.requestLimits) })}
 }
 

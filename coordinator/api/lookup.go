@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -68,7 +68,7 @@ const maxPooledBufferBytes = 1 << 20
 
 // release returns the buffers to lookupPool, unless a request has made them too large.
 func (bufs *lookupBuffers) release() {
-	if cap(bufs.response) <= maxPooledBufferBytes && cap(bufs.request.Tokens) <= promptlimit.Pooled {
+	if cap(bufs.response) <= maxPooledBufferBytes && cap(bufs.request.Tokens) <= prompt.MaxPooledTokens {
 		lookupPool.Put(bufs)
 	}
 }

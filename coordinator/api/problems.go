@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/httpapi/limitreport"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
@@ -56,7 +55,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addTenantsOverQuota(problems)
 	s.addUnmatchedPins(problems)
 	s.addStorageProblems(sample.storage(), problems)
-	limitreport.AddProblems(sample.limits(), problems)
+	replica.AddLimitProblems(sample.limits(), problems)
 	s.addIncompleteIndexes(sample.incomplete, problems)
 }
 

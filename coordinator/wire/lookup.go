@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 )
 
 // Lookup is a parsed lookup request. A request selects chunks either by Keys, or by the Tokens of a prompt together
@@ -53,7 +53,7 @@ var (
 		Doc:   "Keys to look up instead of token_ids, in the same format as in the response.",
 		Shape: arraySchema(map[string]any{"$ref": "#/components/schemas/Key"})}
 	FieldTokens = rest.Field{Name: "token_ids", Kind: rest.KindInts, Most: math.MaxUint32,
-		MaxItems: promptlimit.Coordinator,
+		MaxItems: prompt.MaxCoordinatorTokens,
 		Doc:      "Token IDs of the whole prompt, starting with its first token."}
 	FieldModel = rest.Field{Name: "model_name", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "Model name. Required with token IDs.", Shape: map[string]any{"pattern": `^[^@]*$`}}
@@ -65,7 +65,7 @@ var (
 	FieldTags = rest.Field{Name: "tags", Kind: rest.KindTexts, Check: validateTags,
 		Doc:   "Exact set of tags on the keys, such as lora. Default: no tags, which matches the base model.",
 		Shape: map[string]any{"propertyNames": map[string]any{"minLength": 1}}}
-	FieldPacked = rest.Field{Name: "tokens_b64", Kind: rest.KindString, MaxItems: promptlimit.Coordinator,
+	FieldPacked = rest.Field{Name: "tokens_b64", Kind: rest.KindString, MaxItems: prompt.MaxCoordinatorTokens,
 		Doc:   "Alternative to token_ids: the token IDs as base64-encoded little-endian uint32.",
 		Shape: map[string]any{"pattern": `^([A-Za-z0-9+/]{16})*([A-Za-z0-9+/]{6}==|[A-Za-z0-9+/]{11}=)?$`}}
 	FieldInstances = rest.Field{Name: "instance_ids", Kind: rest.KindAny, MaxItems: chunks.MaxHolders,
@@ -136,7 +136,7 @@ func (q *Lookup) parse(body []byte, numFields int, validate func([]rest.Value) e
 	}
 	scratch := tokenIDPool.Get().(*[]int64)
 	defer func() {
-		if cap(*scratch) <= promptlimit.Pooled {
+		if cap(*scratch) <= prompt.MaxPooledTokens {
 			tokenIDPool.Put(scratch)
 		}
 	}()

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
@@ -83,7 +83,7 @@ var requestPool = sync.Pool{New: func() any { return new(request) }}
 
 // release returns the request to requestPool, unless its buffers are too large. The caller must not use it afterwards.
 func (q *request) release() {
-	if cap(q.Tokens) <= promptlimit.Pooled && cap(q.rawTokenIDs) <= promptlimit.Pooled {
+	if cap(q.Tokens) <= prompt.MaxPooledTokens && cap(q.rawTokenIDs) <= prompt.MaxPooledTokens {
 		requestPool.Put(q)
 	}
 }

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 )
 
 func TestQuery_LimitsTokens(t *testing.T) {
@@ -27,12 +27,12 @@ func TestQuery_LimitsTokens(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var accepted, refused request
-			err := c.encoding.decode(c.body(promptlimit.Default), &accepted)
-			if got := len(accepted.Tokens); err != nil || got != promptlimit.Default {
+			err := c.encoding.decode(c.body(prompt.MaxTokens), &accepted)
+			if got := len(accepted.Tokens); err != nil || got != prompt.MaxTokens {
 				t.Errorf("at the limit: got %d tokens and the error %v, want all tokens", got, err)
 			}
 			const want = "(limit=2097152, got=2097153)"
-			err = c.encoding.decode(c.body(promptlimit.Default+1), &refused)
+			err = c.encoding.decode(c.body(prompt.MaxTokens+1), &refused)
 			if err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("above the limit: got the error %v, want one with %q", err, want)
 			}

@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
@@ -130,8 +130,8 @@ func (q *request) decodeMsgpackTokens(r *msgpack.Reader) error {
 	case v.Kind != msgpack.Array:
 		return errNotTokens
 	}
-	if count > promptlimit.Default {
-		return errors.New(promptlimit.Message("token_ids", promptlimit.Default, int(count)))
+	if count > prompt.MaxTokens {
+		return errors.New(prompt.LimitMessage("token_ids", prompt.MaxTokens, int(count)))
 	}
 	q.Tokens = slices.Grow(q.Tokens[:0], min(int(count), len(r.Data)))
 

@@ -6,9 +6,8 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/internal/history"
+	"github.com/kvctrl/kvctrl/httpapi/history"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 )
 
 // maxHistoryAfter is the largest value of the "after" parameter, in Unix milliseconds.
@@ -30,7 +29,7 @@ func (s *Server) HistoryRoute(count func() HistoryCounters) Route {
 		f := count()
 		f.PromptTokens, f.FoundTokens = s.hits.totals()
 		status := s.opts.Node.Status()
-		f.Leader = charts.Mark{Kind: charts.MarkLeader, Subject: status.Leader.NodeID, Term: status.Term,
+		f.Leader = history.Mark{Kind: history.MarkLeader, Subject: status.Leader.NodeID, Term: status.Term,
 			Time: time.Now().UnixMilli() - status.LeaderKnownMs}
 		return f
 	}

@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
-	"github.com/kvctrl/kvctrl/httpapi/internal/memusage"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
@@ -29,7 +28,7 @@ type metricsSample struct {
 	leading        bool
 	partitioned    bool
 	fsm            fsm.Stats
-	memory         memusage.Usage
+	memory         memoryUsage
 	restCertExpiry time.Time // when the REST certificate expires
 }
 
@@ -66,7 +65,7 @@ func (s *Server) takeSample() *metricsSample {
 		leading:        n.IsLeader(),
 		partitioned:    s.partitioned(),
 		fsm:            s.opts.State.Stats(),
-		memory:         memusage.Measure(),
+		memory:         measureMemory(),
 		restCertExpiry: s.CertificateEnd(),
 	}
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
-	"github.com/kvctrl/kvctrl/httpapi/internal/bodypool"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
@@ -48,7 +47,7 @@ func newRouteLoad() *routeLoad { return &routeLoad{proposing: semaphore.NewWeigh
 // Ownership: after an error, the caller must not use text.
 func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved *reservations) (validBody, error) {
 	if err := admission.CheckComplexity(text); err != nil {
-		bodypool.Put(text)
+		rest.RecycleBody(text)
 		return validBody{}, err
 	}
 	command := admission.Scan(rt.Path, rt.Targets, text)
@@ -64,7 +63,7 @@ func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved 
 		err = s.opts.Planes.decoders.Acquire(r.Context())
 	}
 	if err != nil {
-		bodypool.Put(text)
+		rest.RecycleBody(text)
 		return validBody{}, err
 	}
 	defer s.opts.Planes.decoders.Release()

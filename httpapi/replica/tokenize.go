@@ -6,7 +6,7 @@ import (
 	"net/http"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenizer"
 )
 
@@ -33,7 +33,7 @@ func (s *Server) handleTokenize(w http.ResponseWriter, r *http.Request, vs rest.
 			Msg: err.Error(), Input: json.RawMessage("null")}}
 	}
 	addSpecial := vs["add_special_tokens"]
-	ids, err := t.EncodeUpTo(vs["text"].Str, addSpecial.Present && !addSpecial.Boolean, promptlimit.Default)
+	ids, err := t.EncodeUpTo(vs["text"].Str, addSpecial.Present && !addSpecial.Boolean, prompt.MaxTokens)
 	if err != nil {
 		return &rest.Problem{Code: rest.CodeBadBody, Detail: err.Error()}
 	}

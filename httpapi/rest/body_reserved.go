@@ -6,7 +6,6 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/internal/bodypool"
 	"github.com/kvctrl/kvctrl/internal/encoding/contentcoding"
 )
 
@@ -38,7 +37,7 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 			return nil, err
 		}
 		larger := append(bufferFor(limit), body...)
-		bodypool.Put(body)
+		RecycleBody(body)
 		body, err = appendAtMost(larger, in, limit+1)
 	}
 	if err != nil {
@@ -52,7 +51,7 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 }
 
 // bufferFor returns an empty buffer into which appendAtMost can read one byte more than size.
-func bufferFor(size int64) []byte { return bodypool.Get(int(size) + 1 + bytes.MinRead) }
+func bufferFor(size int64) []byte { return getBody(int(size) + 1 + bytes.MinRead) }
 
 // appendAtMost reads until the input ends or dst has the given size. It allocates only if dst comes within
 // bytes.MinRead of its capacity.

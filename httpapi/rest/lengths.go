@@ -5,7 +5,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 )
 
 // CheckLengths returns a 400 error if a field of a JSON body exceeds its MaxItems. It stops at the limit, and stores no
@@ -44,7 +44,7 @@ func (sc Schema) CheckLengths(body []byte) error {
 // maxItems returns the field's limit, or 0 if it has none.
 func (f *Field) maxItems() int {
 	if f.Kind == KindInts {
-		return cmp.Or(f.MaxItems, promptlimit.Default)
+		return cmp.Or(f.MaxItems, prompt.MaxTokens)
 	}
 	return f.MaxItems
 }
@@ -76,7 +76,7 @@ func (f *Field) checkLength(s *scanner) error {
 		s.skipValue(1)
 	}
 	if count > limit {
-		return &Problem{Code: CodeBadBody, Detail: promptlimit.Message(name, limit, count), Plain: true}
+		return &Problem{Code: CodeBadBody, Detail: prompt.LimitMessage(name, limit, count), Plain: true}
 	}
 	return nil
 }

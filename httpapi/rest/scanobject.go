@@ -7,7 +7,7 @@ import (
 	"slices"
 	"unicode/utf8"
 
-	"github.com/kvctrl/kvctrl/internal/prompt/promptlimit"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 )
 
 // ScanObject is a single-pass fast path for a JSON object in which the field names[intsField] is an array of
@@ -37,7 +37,7 @@ func ScanObject(b []byte, names []string, intsField int, values [][]byte, dst []
 const presizeFromBytes = 64 << 10
 
 // maxInts returns the capacity to reserve for the integers in a JSON text.
-func maxInts(b []byte) int { return min(bytes.Count(b, []byte(","))+1, promptlimit.Default) }
+func maxInts(b []byte) int { return min(bytes.Count(b, []byte(","))+1, prompt.MaxTokens) }
 
 // ScanFields scans the fields of an object for ScanObject, from the first name at b[i:] through the whitespace
 // after the closing brace. depth is the nesting depth of the fields. The value of names[customField] is consumed by

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/prompt/pinttl"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 )
 
 // A client that asks for a dry run or a TTL expects its change not to happen, or not to last. No route that changes
@@ -27,8 +27,8 @@ func CheckQueryLimits(rawQuery string, body rest.Schema) error {
 	var faults rest.Faults
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		reason := whyUnsupported(name)
-		if takesTTL && pinttl.Lookalikes.MatchString(name) {
-			reason = pinttl.Hint + " in the JSON body"
+		if takesTTL && prompt.TTLLookalikes.MatchString(name) {
+			reason = prompt.TTLHint + " in the JSON body"
 		}
 		if i := slices.IndexFunc(query[name], isOn); reason != "" && i >= 0 {
 			faults.Add(unknown([]any{"query", name}, rest.AppendString(nil, query[name][i]), reason))

@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
-	"github.com/kvctrl/kvctrl/internal/prompt/prompthash"
+	"github.com/kvctrl/kvctrl/internal/prompt"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -72,8 +72,8 @@ func (c *candidate) search(reg *registry.Registry, p Prompt, keys *[]registry.Ke
 	*keys = found
 	hits := search.Hits()
 	reg.FlagCompressed(hits, func() ([]registry.Key, uint64) {
-		head := lmcache.TokensOf(p.Tokens[:min(prompthash.HeadTokens, len(p.Tokens))]...)
-		return found, prompthash.Head(head)
+		head := lmcache.TokensOf(p.Tokens[:min(prompt.HeadTokens, len(p.Tokens))]...)
+		return found, prompt.HeadHash(head)
 	})
 	return first, hits
 }

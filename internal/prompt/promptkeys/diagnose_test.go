@@ -15,7 +15,7 @@ func TestDiagnose(t *testing.T) {
 		usedProfile    = "builtin@seed=0"     // of d, which holds another prompt
 	)
 	reg, f := newFleet(t), newFinder(t, Options{})
-	tokens := prompt(1, 600)
+	tokens := promptOf(1, 600)
 	reg.store(cached{instance: "a", profile: sharedProfile, tokens: tokens, chunks: 1})
 	reg.store(cached{instance: "b", profile: pairProfile, tokens: tokens, chunks: 2})
 	reg.store(cached{instance: "b", profile: sharedProfile, tokens: tokens, chunks: 2})
@@ -26,8 +26,8 @@ func TestDiagnose(t *testing.T) {
 		t.Errorf("before any lookup: got %+v first, want builtin@0, and no profile in use", first)
 	}
 
-	reg.store(cached{instance: "d", profile: usedProfile, tokens: prompt(2, 256)})
-	f.Find(reg.Registry, Prompt{Tokens: prompt(2, 256)})
+	reg.store(cached{instance: "d", profile: usedProfile, tokens: promptOf(2, 256)})
+	f.Find(reg.Registry, Prompt{Tokens: promptOf(2, 256)})
 	findings := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
 	candidates := len(lmcache.AutoCandidates(nil))
 	if len(findings) != candidates+1 {
@@ -82,7 +82,7 @@ func TestDiagnose(t *testing.T) {
 // one are reported.
 func TestDiagnose_FixedSeesWhatItDoesNotTry(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Profile: "builtin@0", Seeds: []string{"4711"}})
-	tokens := prompt(1, 300)
+	tokens := promptOf(1, 300)
 	reg.store(cached{instance: "a", profile: "builtin@seed=4711", tokens: tokens})
 	list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
 	if len(list) != 2 || !list[0].Tried || !list[0].InUse || list[0].Profile != "builtin@0" || list[1].Tried ||
@@ -97,7 +97,7 @@ func TestDiagnose_FixedSeesWhatItDoesNotTry(t *testing.T) {
 // TestDiagnose_FixedListsEachOnce covers a fixed profile that auto would also guess.
 func TestDiagnose_FixedListsEachOnce(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Profile: "builtin@0"})
-	tokens := prompt(1, 300)
+	tokens := promptOf(1, 300)
 	reg.store(cached{instance: "a", profile: "builtin@0", chunkSize: 64, tokens: tokens})
 	list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
 	if len(list) != 2 || list[1].ChunkSize != 64 || list[1].HitChunks != 4 {
@@ -109,7 +109,7 @@ func TestDiagnose_FixedListsEachOnce(t *testing.T) {
 // from those that nobody has stored.
 func TestDiagnose_Evicted(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
-	tokens := prompt(1, 512)
+	tokens := promptOf(1, 512)
 	const profile = "xxhash@seed=123"
 	evicted := func() (names []string) {
 		for _, found := range f.Diagnose(reg.Registry, Prompt{Tokens: tokens}) {

@@ -36,7 +36,7 @@ func TestFind_EveryProfileAtTheFirstLookup(t *testing.T) {
 			t.Run(fmt.Sprintf("%s/%d", name, size), func(t *testing.T) {
 				reg := newFleet(t)
 				f := newFinder(t, Options{Seeds: []string{"4711", "fleet"}, ChunkSizes: []int{256, 16}})
-				tokens := prompt(1, 2*256+10)
+				tokens := promptOf(1, 2*256+10)
 				reg.store(cached{instance: "a", profile: name, chunkSize: size, tokens: tokens, chunks: 512 / size})
 				r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 				if len(r.Hits) != 1 || r.Hits[0].Instance != "a" || r.Hits[0].Tokens != 512 {
@@ -58,10 +58,10 @@ func TestFind_AllCandidates(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
 	list := lmcache.AutoCandidates(nil)
 	for i, p := range list {
-		reg.store(cached{instance: p.String(), profile: p.String(), tokens: prompt(i, 256)})
+		reg.store(cached{instance: p.String(), profile: p.String(), tokens: promptOf(i, 256)})
 	}
 	for i, p := range list {
-		r := f.Find(reg.Registry, Prompt{Tokens: prompt(i, 300)})
+		r := f.Find(reg.Registry, Prompt{Tokens: promptOf(i, 300)})
 		if len(r.Hits) != 1 || r.Hits[0].Instance != p.String() || r.Hits[0].Tokens != 256 {
 			t.Errorf("%s: got the hits %+v", p, r.Hits)
 		}
@@ -81,7 +81,7 @@ func TestFind_AllCandidates(t *testing.T) {
 // for prompts that they share.
 func TestFind_EnginesOfDifferentProfiles(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{ChunkSizes: []int{256, 128}})
-	shared := prompt(9, 1024)
+	shared := promptOf(9, 1024)
 	engines := []struct {
 		profile string
 		size    int
@@ -89,10 +89,10 @@ func TestFind_EnginesOfDifferentProfiles(t *testing.T) {
 	}{{"builtin@0", 256, 2}, {"sha256_cbor@seed=0", 256, 3}, {"builtin-none@seed=123", 128, 7}}
 	for i, e := range engines {
 		name := fmt.Sprintf("e%d", i)
-		reg.store(cached{instance: name, profile: e.profile, chunkSize: e.size, tokens: prompt(i, 512)})
+		reg.store(cached{instance: name, profile: e.profile, chunkSize: e.size, tokens: promptOf(i, 512)})
 	}
 	for i := range engines {
-		r := f.Find(reg.Registry, Prompt{Tokens: prompt(i, 512)})
+		r := f.Find(reg.Registry, Prompt{Tokens: promptOf(i, 512)})
 		if len(r.Hits) != 1 || r.Hits[0].Instance != fmt.Sprintf("e%d", i) || r.Hits[0].Tokens != 512 {
 			t.Errorf("engine %d: got the hits %+v", i, r.Hits)
 		}
@@ -119,7 +119,7 @@ func TestFind_EnginesOfDifferentProfiles(t *testing.T) {
 // profile follows a limited number of them, and that none is left out forever.
 func TestFind_FollowsSoManyAtMost(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{ChunkSizes: []int{256, 64}})
-	tokens := prompt(1, 512)
+	tokens := promptOf(1, 512)
 	for _, p := range lmcache.AutoCandidates(nil) {
 		for _, size := range []int{256, 64} {
 			reg.store(cached{instance: fmt.Sprint(p, size), profile: p.String(), chunkSize: size, tokens: tokens})
@@ -146,7 +146,7 @@ func TestFind_FollowsSoManyAtMost(t *testing.T) {
 // profile finds all of its prompts as well.
 func TestFind_SharedPromptsAreProbedNowAndThen(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
-	tokens := prompt(1, 512)
+	tokens := promptOf(1, 512)
 	reg.store(cached{instance: "a", profile: "builtin@0", tokens: tokens, chunks: 1})
 	f.Find(reg.Registry, Prompt{Tokens: tokens})
 	reg.store(cached{instance: "b", profile: "xxhash@seed=0", tokens: tokens, chunks: 2})
@@ -189,7 +189,7 @@ func TestFind_ProbesAreScattered(t *testing.T) {
 func TestFind_OneInstanceUnderTwoProfiles(t *testing.T) {
 	for _, first := range []int{0, 1} {
 		reg, f := newFleet(t), newFinder(t, Options{})
-		tokens := prompt(1, 1024)
+		tokens := promptOf(1, 1024)
 		profiles := []string{"builtin@0", "builtin@seed=0"}
 		reg.store(cached{instance: "a", profile: profiles[first], tokens: tokens, chunks: 1})
 		reg.store(cached{instance: "a", profile: profiles[1-first], tokens: tokens, chunks: 3})
@@ -208,7 +208,7 @@ func TestFind_OneInstanceUnderTwoProfiles(t *testing.T) {
 // TestFind_SuspectsComeLast checks that a suspect instance is listed last, even after a hit under another profile.
 func TestFind_SuspectsComeLast(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
-	tokens := prompt(1, 512)
+	tokens := promptOf(1, 512)
 	reg.store(cached{instance: "silent", profile: "builtin@0", tokens: tokens, chunks: 2})
 	reg.store(cached{instance: "fresh", profile: "builtin@seed=0", tokens: tokens, chunks: 1})
 	beat := []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "silent"}, Any: at, Heartbeat: at}}
@@ -221,7 +221,7 @@ func TestFind_SuspectsComeLast(t *testing.T) {
 
 func TestFind_LostEventsOnlyBreakTiesAcrossProfiles(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
-	tokens := prompt(1, 512)
+	tokens := promptOf(1, 512)
 	reg.store(cached{instance: "lossy", profile: "builtin@0", tokens: tokens, chunks: 2})
 	reg.store(cached{instance: "sound", profile: "builtin@seed=0", tokens: tokens, chunks: 1})
 	reg.lose("lossy")
@@ -264,7 +264,7 @@ func TestMerged_OneInstance(t *testing.T) {
 
 func TestFind_FixedNeverTriesAnother(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Profile: "builtin@0"})
-	tokens := prompt(1, 512)
+	tokens := promptOf(1, 512)
 	reg.store(cached{instance: "a", profile: "builtin@seed=0", tokens: tokens})
 	for range 100 {
 		if r := f.Find(reg.Registry, Prompt{Tokens: tokens}); len(r.Hits) > 0 {
@@ -302,7 +302,7 @@ func TestFind_ShortPrompts(t *testing.T) {
 		t.Errorf("empty prompt: got %+v, want no hits", r.Hits)
 	}
 	for i, profile := range []string{"builtin@0", "builtin@seed=4711", "sha256_cbor@seed=4711"} {
-		short := prompt(i, 12)
+		short := promptOf(i, 12)
 		reg.store(cached{instance: profile, profile: profile, tokens: short, chunks: 1})
 		wantHit(short, profile, 12)
 		if f.HasFoundAt(profile) || len(inUse(f, reg.Registry)) > 0 {
@@ -310,17 +310,17 @@ func TestFind_ShortPrompts(t *testing.T) {
 		}
 	}
 	// Long enough for one chunk size, but not for the others. At c, the prompt is a partial chunk.
-	reg.store(cached{instance: "b", profile: "builtin@seed=0", chunkSize: 64, tokens: prompt(3, 100), chunks: 1})
-	wantHit(prompt(3, 100), "b", 64)
-	reg.store(cached{instance: "c", profile: "sha256_cbor@seed=4711", tokens: prompt(4, 100), chunks: 1})
-	wantHit(prompt(4, 100), "c", 100)
+	reg.store(cached{instance: "b", profile: "builtin@seed=0", chunkSize: 64, tokens: promptOf(3, 100), chunks: 1})
+	wantHit(promptOf(3, 100), "b", 64)
+	reg.store(cached{instance: "c", profile: "sha256_cbor@seed=4711", tokens: promptOf(4, 100), chunks: 1})
+	wantHit(promptOf(4, 100), "c", 100)
 }
 
 // TestFind_TokensBeyond64Bits checks that only profiles with Python's hash are tried for
 // them, however many profiles are in use.
 func TestFind_TokensBeyond64Bits(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{})
-	tokens := prompt(1, 256)
+	tokens := promptOf(1, 256)
 	reg.store(cached{instance: "a", profile: "sha256@seed=0", tokens: tokens})
 	if r := f.Find(reg.Registry, Prompt{Tokens: tokens, Beyond: true}); len(r.Hits) > 0 {
 		t.Errorf("got the hits %+v", r.Hits)
@@ -343,9 +343,9 @@ func TestFind_SaysOnceWhatItFinds(t *testing.T) {
 	for round := range 2 {
 		for i, p := range list {
 			if round == 0 {
-				reg.store(cached{instance: fmt.Sprintf("i%d", i), profile: p.String(), tokens: prompt(i, 256)})
+				reg.store(cached{instance: fmt.Sprintf("i%d", i), profile: p.String(), tokens: promptOf(i, 256)})
 			}
-			f.Find(reg.Registry, Prompt{Tokens: prompt(i, 256)})
+			f.Find(reg.Registry, Prompt{Tokens: promptOf(i, 256)})
 		}
 	}
 	if n := strings.Count(log.String(), "hash profile detected"); n != len(list) {
@@ -366,14 +366,14 @@ func TestFind_Concurrent(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Now: time.Now})
 	list := lmcache.AutoCandidates(nil)[:maxInUse]
 	for i, p := range list {
-		reg.store(cached{instance: fmt.Sprintf("i%d", i), profile: p.String(), tokens: prompt(i, 256)})
+		reg.store(cached{instance: fmt.Sprintf("i%d", i), profile: p.String(), tokens: promptOf(i, 256)})
 	}
 	var wg sync.WaitGroup
 	for g := range 4 {
 		wg.Go(func() {
 			for n := range 4 * len(list) {
 				i := (g + n) % len(list)
-				if r := f.Find(reg.Registry, Prompt{Tokens: prompt(i, 256)}); len(r.Hits) != 1 {
+				if r := f.Find(reg.Registry, Prompt{Tokens: promptOf(i, 256)}); len(r.Hits) != 1 {
 					t.Errorf("prompt %d: %+v", i, r.Hits)
 				}
 			}

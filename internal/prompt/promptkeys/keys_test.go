@@ -9,11 +9,11 @@ import (
 
 func TestKeysOf(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{ChunkSizes: []int{256, 64}})
-	tokens := prompt(1, 600)
+	tokens := promptOf(1, 600)
 	reg.store(cached{instance: "a", profile: "builtin@0", tokens: tokens, chunks: 1})
 	f.Find(reg.Registry, Prompt{Tokens: tokens}) // The profile of a is now in use, but not that of b.
 	reg.store(cached{instance: "b", profile: "xxhash_cbor@seed=123", chunkSize: 64, tokens: tokens, chunks: 1})
-	reg.store(cached{instance: "c", profile: "builtin@0", tokens: prompt(2, 256)})
+	reg.store(cached{instance: "c", profile: "builtin@0", tokens: promptOf(2, 256)})
 
 	for _, tt := range []struct {
 		name, instance string
@@ -55,7 +55,7 @@ func TestKeysOf(t *testing.T) {
 
 	t.Run("prefers the profile of the instance's last hit", func(t *testing.T) {
 		const lastHit = "builtin@seed=0"
-		otherPrompt := prompt(4, 256)
+		otherPrompt := promptOf(4, 256)
 		reg.store(cached{instance: "d", profile: lastHit, tokens: tokens, chunks: 1})
 		reg.store(cached{instance: "d", profile: "builtin@0", tokens: tokens, chunks: 1})
 		reg.store(cached{instance: "d", profile: lastHit, tokens: otherPrompt, chunks: 1})

@@ -91,8 +91,8 @@ func newFinder(t testing.TB, o Options) *Finder {
 	return f
 }
 
-// prompt returns n tokens, different ones for each first.
-func prompt(first, n int) []int64 {
+// promptOf returns n tokens, different ones for each first.
+func promptOf(first, n int) []int64 {
 	out := make([]int64, n)
 	for i := range out {
 		out[i] = int64(first*100_000 + i)

@@ -17,7 +17,7 @@ func TestStats(t *testing.T) {
 		t.Errorf("before any lookup: got %+v, want the configuration and no profiles", s)
 	}
 
-	tokens := prompt(1, 512)
+	tokens := promptOf(1, 512)
 	f.Find(reg.Registry, Prompt{Tokens: tokens})
 	if f.HasFound() {
 		t.Error("HasFound() = true after a miss, want false")
@@ -31,8 +31,8 @@ func TestStats(t *testing.T) {
 
 	// Profiles are listed with the most recent hit first.
 	now = now.Add(time.Second)
-	reg.store(cached{instance: "c", profile: "builtin@0", chunkSize: 64, tokens: prompt(2, 64)})
-	f.Find(reg.Registry, Prompt{Tokens: prompt(2, 64)})
+	reg.store(cached{instance: "c", profile: "builtin@0", chunkSize: 64, tokens: promptOf(2, 64)})
+	f.Find(reg.Registry, Prompt{Tokens: promptOf(2, 64)})
 	s := f.Stats(reg.Registry)
 	if len(s.Profiles) != 2 || s.Found != 2 || s.ProbesHit != 2 {
 		t.Fatalf("got %+v, want two profiles, each found once", s)
@@ -53,8 +53,8 @@ func TestStats(t *testing.T) {
 	if s := f.Stats(reg.Registry); s.Profiles[1].Count != 0 || s.Profiles[1].Hits != 1 {
 		t.Errorf("after the deregistrations: got %+v, want no instances and one hit", s.Profiles[1])
 	}
-	reg.store(cached{instance: "b", profile: "builtin@0", chunkSize: 64, tokens: prompt(2, 64)})
-	f.Find(reg.Registry, Prompt{Tokens: prompt(2, 64)})
+	reg.store(cached{instance: "b", profile: "builtin@0", chunkSize: 64, tokens: promptOf(2, 64)})
+	f.Find(reg.Registry, Prompt{Tokens: promptOf(2, 64)})
 	if c := f.instances.candidate("b"); c == nil || c.name != "builtin@0" || c.size != 64 {
 		t.Errorf("got the profile %+v for b, want builtin@0 with chunks of 64", c)
 	}
@@ -85,7 +85,7 @@ func TestInstances_Bounded(t *testing.T) {
 	}
 
 	// The next sweep makes room for a registered instance.
-	reg.store(cached{instance: "kept", profile: "builtin@0", tokens: prompt(1, 256)})
+	reg.store(cached{instance: "kept", profile: "builtin@0", tokens: promptOf(1, 256)})
 	now += sweepIntervalMicros
 	f.instances.record(reg.Registry, "kept", c, now)
 	if f.instances.count != 1 || f.instances.candidate("kept") != c {

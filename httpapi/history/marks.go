@@ -4,21 +4,19 @@ import (
 	"cmp"
 	"slices"
 	"time"
-
-	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 )
 
-// recentMarks returns the distinct marks of the hour before now, oldest first, and at most charts.MaxMarks of each
+// recentMarks returns the distinct marks of the hour before now, oldest first, and at most MaxMarks of each
 // kind. It reorders its argument.
-func recentMarks(marks []charts.Mark, now time.Time) []charts.Mark {
-	slices.SortFunc(marks, func(a, b charts.Mark) int {
+func recentMarks(marks []Mark, now time.Time) []Mark {
+	slices.SortFunc(marks, func(a, b Mark) int {
 		return cmp.Or(cmp.Compare(a.Time, b.Time), cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Subject, b.Subject))
 	})
-	var recent []charts.Mark
-	seen := map[charts.Mark]bool{}
+	var recent []Mark
+	seen := map[Mark]bool{}
 	for _, m := range marks {
 		key := m
-		if m.Kind == charts.MarkLeader {
+		if m.Kind == MarkLeader {
 			key.Time = 0 // Each replica sees an election at a slightly different time.
 		}
 		isInLastHour := m.Time > now.Add(-time.Hour).UnixMilli() && m.Time <= now.UnixMilli()
@@ -30,14 +28,14 @@ func recentMarks(marks []charts.Mark, now time.Time) []charts.Mark {
 	return newestOfEachKind(recent)
 }
 
-// newestOfEachKind returns the last charts.MaxMarks marks of each kind, in their original order.
-func newestOfEachKind(marks []charts.Mark) (newest []charts.Mark) {
+// newestOfEachKind returns the last MaxMarks marks of each kind, in their original order.
+func newestOfEachKind(marks []Mark) (newest []Mark) {
 	remaining := map[string]int{}
 	for _, m := range marks {
 		remaining[m.Kind]++
 	}
 	for _, m := range marks {
-		if remaining[m.Kind] <= charts.MaxMarks {
+		if remaining[m.Kind] <= MaxMarks {
 			newest = append(newest, m)
 		}
 		remaining[m.Kind]--

@@ -1,5 +1,4 @@
-// Package memusage measures this process's memory against the limit at which Linux kills it.
-package memusage
+package replica
 
 import (
 	"io/fs"
@@ -9,27 +8,28 @@ import (
 	"strings"
 )
 
-// Usage is in bytes. A field is 0 if it is unknown, as on systems other than Linux.
-type Usage struct {
+// memoryUsage is this process's memory, and the limit at which Linux kills it, in bytes. A field is 0 if it is unknown,
+// as on systems other than Linux.
+type memoryUsage struct {
 	// Used is the resident memory that is not backed by files. The kernel can reclaim the rest.
 	Used int64
 	// Limit is the lowest limit of the process's control groups, or the machine's memory if that is less.
 	Limit int64
 }
 
-// Measure returns the current usage. It reads a few files in /proc and /sys.
-func Measure() Usage { return measure(os.DirFS("/")) }
+// measureMemory returns the current usage. It reads a few files in /proc and /sys.
+func measureMemory() memoryUsage { return measureMemoryIn(os.DirFS("/")) }
 
-func measure(root fs.FS) Usage {
+func measureMemoryIn(root fs.FS) memoryUsage {
 	read := func(name string) string {
 		text, _ := fs.ReadFile(root, name) // A missing file means that there is no such limit or figure.
 		return string(text)
 	}
-	u := Usage{
+	u := memoryUsage{
 		Used:  sizeField(read("proc/self/status"), "RssAnon:"),
 		Limit: sizeField(read("proc/meminfo"), "MemTotal:"),
 	}
-	for _, file := range limitFiles(read("proc/self/cgroup")) {
+	for _, file := range memoryLimitFiles(read("proc/self/cgroup")) {
 		if limit, err := strconv.ParseInt(strings.TrimSpace(read(file)), 10, 64); err == nil && limit < u.Limit {
 			u.Limit = limit
 		}
@@ -45,9 +45,10 @@ func sizeField(text, name string) int64 {
 	return kib << 10
 }
 
-// limitFiles returns the files that may hold a memory limit, given the contents of /proc/self/cgroup. They include
-// those of all ancestors, because their limits apply too, and because a container may see its own group as the root.
-func limitFiles(cgroups string) (files []string) {
+// memoryLimitFiles returns the files that may hold a memory limit, given the contents of /proc/self/cgroup. They
+// include those of all ancestors, because their limits apply too, and because a container may see its own group as the
+// root.
+func memoryLimitFiles(cgroups string) (files []string) {
 	for line := range strings.Lines(cgroups) {
 		_, rest, _ := strings.Cut(strings.TrimSpace(line), ":")
 		controller, group, _ := strings.Cut(rest, ":")

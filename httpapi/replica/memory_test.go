@@ -1,4 +1,4 @@
-package memusage
+package replica
 
 import (
 	"runtime"
@@ -6,7 +6,7 @@ import (
 	"testing/fstest"
 )
 
-func TestMeasure_FindsTheLowestLimit(t *testing.T) {
+func TestMeasureMemory_FindsTheLowestLimit(t *testing.T) {
 	const machine = 64 << 30
 	for name, tt := range map[string]struct {
 		cgroup string
@@ -30,14 +30,14 @@ func TestMeasure_FindsTheLowestLimit(t *testing.T) {
 		for file, text := range tt.files {
 			root["sys/fs/cgroup/"+file] = &fstest.MapFile{Data: []byte(text)}
 		}
-		if got, want := measure(root), (Usage{Used: 2048, Limit: tt.want}); got != want {
+		if got, want := measureMemoryIn(root), (memoryUsage{Used: 2048, Limit: tt.want}); got != want {
 			t.Errorf("%s: got %+v, want %+v", name, got, want)
 		}
 	}
 }
 
-func TestMeasure_ThisProcess(t *testing.T) {
-	u := Measure()
+func TestMeasureMemory_ThisProcess(t *testing.T) {
+	u := measureMemory()
 	isPlausible := u.Used > 0 && u.Used < u.Limit
 	if runtime.GOOS == "linux" && !isPlausible {
 		t.Errorf("got %+v, want some memory, and less than the limit", u)

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -37,11 +36,11 @@ type Counters struct {
 	// Fleet holds the current rates of the MP servers. Unlike the counters, it is recorded as it is.
 	Fleet hitrate.Rates
 	// Storage is the current usage of the L2 pools, or nil if there are none.
-	Storage *charts.Storage
+	Storage *Storage
 	// Marks are the drains and server starts that the state shows now. They may repeat those of earlier samples.
-	Marks []charts.Mark
+	Marks []Mark
 	// Leader describes the current leader's election. Its subject is empty while there is no leader.
-	Leader charts.Mark
+	Leader Mark
 }
 
 // Point holds the rates and latencies of one sampling interval. A value is NaN if it is unknown or if there was
@@ -69,8 +68,8 @@ type Recorder struct {
 	term       uint64 // of the most recent leader
 
 	mu     sync.Mutex
-	points []Point       // oldest first; at most MaxPoints
-	marks  []charts.Mark // oldest first; at most MaxMarks of each kind
+	points []Point // oldest first; at most MaxPoints
+	marks  []Mark  // oldest first; at most MaxMarks of each kind
 }
 
 // Run adds a point immediately and then once per SampleInterval, until ctx ends.

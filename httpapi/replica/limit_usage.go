@@ -1,19 +1,17 @@
-// Package limitreport reports the usage of limits as metrics and as problems in the status.
-package limitreport
+package replica
 
 import (
 	"fmt"
 	"strings"
 
-	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
-// Metrics returns the gauges PREFIXlimit_usage and PREFIXlimit_max, with one series for each limit.
-func Metrics[Sample any](prefix string, usage func(Sample) []limits.Usage) []scrape.Family[Sample] {
+// LimitMetrics returns the gauges PREFIXlimit_usage and PREFIXlimit_max, with one series for each limit.
+func LimitMetrics[Sample any](prefix string, usage func(Sample) []limits.Usage) []scrape.Family[Sample] {
 	gauge := func(name, help string, value func(limits.Usage) int64) scrape.Family[Sample] {
 		return scrape.Family[Sample]{Name: prefix + name, Help: help, Kind: scrape.Gauge, Labels: []string{"limit"},
 			Values: func(sample Sample, emit func(float64, ...string)) {
@@ -30,8 +28,8 @@ func Metrics[Sample any](prefix string, usage func(Sample) []limits.Usage) []scr
 	}
 }
 
-// AddProblems adds a problem for each limit that is nearly or fully used.
-func AddProblems(all []limits.Usage, problems *replica.Problems) {
+// AddLimitProblems adds a problem for each limit that is nearly or fully used.
+func AddLimitProblems(all []limits.Usage, problems *Problems) {
 	for _, u := range all {
 		if !u.IsHigh() {
 			continue

@@ -1,4 +1,4 @@
-package indexwait
+package fsm
 
 import (
 	"context"
@@ -8,21 +8,17 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
-
-	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 )
 
-func TestMain(m *testing.M) { leaks.Main(m) }
-
 // waiting returns the number of waiters.
-func (m *Mark) waiting() int {
+func (m *Watermark) waiting() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return len(m.waiters)
 }
 
-func TestMark_WaitForWhatIsReached(t *testing.T) {
-	var m Mark
+func TestWatermark_WaitForWhatIsReached(t *testing.T) {
+	var m Watermark
 	m.Publish(5)
 	for _, index := range []uint64{0, 4, 5} {
 		if err := m.Wait(t.Context(), index); err != nil {
@@ -34,9 +30,9 @@ func TestMark_WaitForWhatIsReached(t *testing.T) {
 	}
 }
 
-func TestMark_WakesInTurn(t *testing.T) {
+func TestWatermark_WakesInTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var m Mark
+		var m Watermark
 		var woken [10]atomic.Bool
 		for _, i := range rand.Perm(10) {
 			go func() {
@@ -61,9 +57,9 @@ func TestMark_WakesInTurn(t *testing.T) {
 	})
 }
 
-func TestMark_ContextEnds(t *testing.T) {
+func TestWatermark_ContextEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var m Mark
+		var m Watermark
 		gone := errors.New("caller gone")
 		ctx, cancel := context.WithCancelCause(t.Context())
 		errs := make(chan error, 3)
@@ -97,9 +93,9 @@ func TestMark_ContextEnds(t *testing.T) {
 	})
 }
 
-func TestMark_Fail(t *testing.T) {
+func TestWatermark_Fail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var m Mark
+		var m Watermark
 		stopped := errors.New("stopped")
 		errs := make(chan error, 2)
 		for _, index := range []uint64{4, 6} {
@@ -124,9 +120,9 @@ func TestMark_Fail(t *testing.T) {
 	})
 }
 
-func TestMark_StepBack(t *testing.T) {
+func TestWatermark_StepBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var m Mark
+		var m Watermark
 		m.Publish(9)
 		m.Publish(4)
 		done := make(chan error, 1)
@@ -144,9 +140,9 @@ func TestMark_StepBack(t *testing.T) {
 
 // A reader must see what the publisher wrote before it published. The race detector checks
 // this with the plain variable.
-func TestMark_PublishesWrites(t *testing.T) {
+func TestWatermark_PublishesWrites(t *testing.T) {
 	const last = 2000
-	var m Mark
+	var m Watermark
 	var state [last + 1]uint64
 	var wg sync.WaitGroup
 	for r := range 4 {
@@ -174,9 +170,9 @@ func TestMark_PublishesWrites(t *testing.T) {
 	}
 }
 
-func BenchmarkMark_Publish(b *testing.B) {
+func BenchmarkWatermark_Publish(b *testing.B) {
 	b.ReportAllocs()
-	var m Mark
+	var m Watermark
 	var i uint64
 	for b.Loop() {
 		i++

@@ -4,16 +4,16 @@ import (
 	"slices"
 	"testing"
 	"time"
-
-	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 )
 
-type marks = []charts.Mark
+type marks = []Mark
 
-func start(ms int64) charts.Mark { return charts.Mark{Time: ms, Kind: charts.MarkStart, Subject: "a"} }
+func start(ms int64) Mark {
+	return Mark{Time: ms, Kind: MarkStart, Subject: "a"}
+}
 
-func leader(id string, term uint64, ms int64) charts.Mark {
-	return charts.Mark{Time: ms, Kind: charts.MarkLeader, Subject: id, Term: term}
+func leader(id string, term uint64, ms int64) Mark {
+	return Mark{Time: ms, Kind: MarkLeader, Subject: id, Term: term}
 }
 
 func TestRecorder_Marks(t *testing.T) {
@@ -62,7 +62,7 @@ func TestRecorder_Marks(t *testing.T) {
 }
 
 func TestMerge_ListsEachMarkOnce(t *testing.T) {
-	drain := charts.Mark{Time: 5000, Kind: charts.MarkDrain, Subject: "a"}
+	drain := Mark{Time: 5000, Kind: MarkDrain, Subject: "a"}
 	// Two replicas have seen the same election, 40 ms apart. The remote one's clock is a minute fast.
 	remote := Series{Marks: marks{drain, leader("n2", 3, 67_000)}}
 	remote.Shift(-time.Minute)
@@ -76,11 +76,11 @@ func TestMerge_ListsEachMarkOnce(t *testing.T) {
 
 func TestRecentMarks_RolloutDisplacesOnlyOlderStarts(t *testing.T) {
 	all := marks{leader("n2", 3, 1)}
-	for i := range int64(3 * charts.MaxMarks) {
+	for i := range int64(3 * MaxMarks) {
 		all = append(all, start(2+i))
 	}
-	want := slices.Concat(all[:1], all[len(all)-charts.MaxMarks:])
+	want := slices.Concat(all[:1], all[len(all)-MaxMarks:])
 	if got := recentMarks(all, time.Unix(100, 0)); !slices.Equal(got, want) {
-		t.Errorf("got %v, want the leader change and the newest %d starts", got, charts.MaxMarks)
+		t.Errorf("got %v, want the leader change and the newest %d starts", got, MaxMarks)
 	}
 }

@@ -5,8 +5,6 @@ import (
 	"slices"
 	"strconv"
 	"time"
-
-	"github.com/kvctrl/kvctrl/internal/telemetry/charts"
 )
 
 // Value is a value of a time series. Its JSON form has four significant digits, or is null for NaN.
@@ -52,7 +50,7 @@ type Series struct {
 	// Replicas is the number of replicas that contributed to each sample. Only Merge sets it.
 	Replicas []int `json:"replicas,omitzero"`
 	// Marks are those of the whole hour, oldest first.
-	Marks []charts.Mark `json:"marks,omitempty"`
+	Marks []Mark `json:"marks,omitempty"`
 }
 
 // columns describes each array of values in a Series.
@@ -116,7 +114,7 @@ func (s *Series) Shift(d time.Duration) {
 		s.Time[i] += d.Milliseconds()
 	}
 	for i, m := range s.Marks {
-		if m.Kind == charts.MarkLeader {
+		if m.Kind == MarkLeader {
 			s.Marks[i].Time += d.Milliseconds()
 		}
 	}

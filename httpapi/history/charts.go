@@ -1,5 +1,4 @@
-// Package charts has the values that a plane contributes to the charts of the web UI, apart from counters.
-package charts
+package history
 
 // Storage is the usage of the L2 pools against their limits.
 type Storage struct {

@@ -1,0 +1,29 @@
+package rest
+
+import (
+	"math/bits"
+	"sync"
+)
+
+// bodyPools reuses the buffers of commands that were rejected early. Under overload, those are most of the requests,
+// and collecting their garbage would take a third of a replica's CPU time.
+//
+// bodyPools[i] holds buffers whose capacity has i bits. Larger buffers are rare, and are left to the garbage collector.
+var bodyPools [22]sync.Pool
+
+// getBody returns an empty buffer with at least the given capacity.
+func getBody(capacity int) []byte {
+	if class := bits.Len(uint(capacity)); class < len(bodyPools) {
+		if buffer, ok := bodyPools[class].Get().(*[]byte); ok && cap(*buffer) >= capacity {
+			return (*buffer)[:0]
+		}
+	}
+	return make([]byte, 0, capacity+capacity/64) // It should also fit the next prompt of the same length.
+}
+
+// RecycleBody offers a buffer for reuse. Nothing may refer to it anymore.
+func RecycleBody(buffer []byte) {
+	if class := bits.Len(uint(cap(buffer))); class < len(bodyPools) {
+		bodyPools[class].Put(&buffer)
+	}
+}
