@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
@@ -63,7 +64,7 @@ func (o *cacheOracle) sample(slot *serverSlot) {
 }
 
 // sampleLocked records and returns the contents of a server. The caller holds mu.
-func (o *cacheOracle) sampleLocked(slot *serverSlot) map[simserver.ChunkID]simserver.Residency {
+func (o *cacheOracle) sampleLocked(slot *serverSlot) map[simserver.ChunkID]mpmodel.Residency {
 	history := &o.servers[slot.index]
 	contents := o.s.fleet.server(slot).Contents()
 	now := time.Now()
@@ -147,7 +148,7 @@ func (o *cacheOracle) observeCommand(slot *serverSlot, req *http.Request) (*http
 
 // checkJobDelete checks that each chunk that a job has deleted from L1 still has a permanent copy. The caller holds mu.
 func (o *cacheOracle) checkJobDelete(slot *serverSlot, deleted []simserver.ChunkID,
-	remaining map[simserver.ChunkID]simserver.Residency) {
+	remaining map[simserver.ChunkID]mpmodel.Residency) {
 	o.s.counters.add("chunks deleted by jobs", len(deleted))
 	var lost []simserver.ChunkID
 	for _, id := range deleted {

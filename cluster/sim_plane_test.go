@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/repair"
@@ -65,12 +66,12 @@ func (simServers) DiskPaths(context.Context, directory.Server) (map[string][]str
 	return nil, errors.New("not supported")
 }
 
-func (s simServers) List(_ context.Context, from directory.Server, adapter, _ string, _ int) (servers.Page, error) {
+func (s simServers) List(_ context.Context, from directory.Server, adapter, _ string, _ int) (client.Page, error) {
 	time.Sleep(20 * time.Millisecond)
 	keys, sizes, shared := s.SimFleet.List(from.ID, adapter)
-	p := servers.Page{Adapter: adapter, Shared: shared}
+	p := client.Page{Adapter: adapter, Shared: shared}
 	for i, k := range keys {
-		p.Entries = append(p.Entries, servers.Object{Key: k, Size: sizes[i]})
+		p.Entries = append(p.Entries, client.Object{Key: k, Size: sizes[i]})
 	}
 	time.Sleep(20 * time.Millisecond)
 	return p, nil

@@ -8,8 +8,9 @@ import (
 	"net/http"
 	"path/filepath"
 
-	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 const (
@@ -22,11 +23,11 @@ const (
 // openPrefixStore opens the store for the token IDs and parents of chunks.
 func (p *Plane) openPrefixStore() error {
 	c := p.opts
-	hasher, err := tokens.New(cmp.Or(c.HashAlgorithm, tokens.Blake3), tokens.DefaultChunkSize)
+	hasher, err := tokens.New(cmp.Or(c.HashAlgorithm, tokens.Blake3), lmcache.DefaultChunkSize)
 	if err != nil {
 		return fmt.Errorf("hash-algorithm: %w", err)
 	}
-	options := directory.PrefixStoreOptions{Budget: c.TokenDisk, Memory: c.TokenMemory, Hash: hasher.Next}
+	options := prefixstore.Options{Budget: c.TokenDisk, Memory: c.TokenMemory, Hash: hasher.Next}
 	options.Discard = c.TokenMemory <= 0
 	if c.DataDir != "" {
 		options.Path = filepath.Join(c.DataDir, prefixStoreFile)
@@ -46,7 +47,7 @@ func (p *Plane) closePrefixStore() {
 // servePrefixes runs the background work of the prefix store until ctx ends: garbage collection, the search for
 // parents, and fetches from other replicas.
 func (p *Plane) servePrefixes(ctx context.Context) error {
-	return p.opts.Directory.Prefixes().Serve(ctx, directory.PrefixServeOptions{
+	return p.opts.Directory.Prefixes().Serve(ctx, prefixstore.ServeOptions{
 		Source: p.opts.Directory, Peers: p.prefixPeers, Logger: p.opts.Logger.Named("prefix-store"),
 	})
 }
@@ -62,7 +63,7 @@ func (p *Plane) prefixPeers() (peers []func(context.Context, []byte) ([]byte, er
 }
 
 func (p *Plane) handlePrefixRequest(w http.ResponseWriter, r *http.Request) {
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, directory.MaxPrefixRequestBytes))
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, prefixstore.MaxRequestBytes))
 	if err == nil {
 		body, err = p.opts.Directory.Prefixes().ServePeer(body)
 	}

@@ -12,7 +12,8 @@ import (
 )
 
 func compressOf(instance string, tokens int) Command {
-	return Command{Kind: registry.CommandCompress, Source: cpuOf(instance), Method: "cachegen", Tokens: promptOf(tokens)}
+	return Command{Kind: registry.CommandCompress, Source: cpuOf(instance), Method: "cachegen",
+		Tokens: promptOf(tokens)}
 }
 
 func decompressOf(instance string, tokens int) Command {

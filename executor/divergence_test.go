@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
@@ -12,7 +13,7 @@ import (
 )
 
 // disputedLog is the log of a cluster whose replicas disagree about the state.
-type disputedLog struct{ Log }
+type disputedLog struct{ lifecycle.Log }
 
 func (disputedLog) CheckDeletes() error { return statecheck.ErrUncertain }
 

@@ -9,13 +9,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The errors that commands of all planes have in common.
-var (
-	ErrNotLeading     = lifecycle.ErrNotLeading
-	ErrBusy           = lifecycle.ErrBusy
-	ErrOutcomeUnknown = lifecycle.ErrOutcomeUnknown
-)
-
 // UnknownInstanceError is returned when a command names an instance without workers.
 type UnknownInstanceError struct{ Instance string }
 
@@ -42,9 +35,6 @@ func (e *PlanError) Cause() string { return e.Code }
 func planErrorf(code, format string, args ...any) error {
 	return &PlanError{Code: code, Detail: fmt.Sprintf(format, args...)}
 }
-
-// ConflictError is returned when the event id already belongs to another command.
-type ConflictError = lifecycle.ConflictError
 
 // Cause is the reason why a command did not succeed, and its error code. Package fault lists who is at fault for each,
 // and the more precise causes that the record of a move can have.

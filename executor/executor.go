@@ -18,9 +18,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Log commits the entries of commands; *cluster.Node implements it.
-type Log = lifecycle.Log
-
 // Executor sends commands to workers while this replica leads.
 type Executor struct {
 	opts       Options
@@ -115,7 +112,7 @@ const DefaultDeadline = 40 * time.Second
 
 // Options are the dependencies and limits of an executor.
 type Options struct {
-	Log      Log
+	Log      lifecycle.Log
 	Registry func() *registry.Registry // called for each command
 	Progress Progress                  // default: commands poll the registry
 	KeysOf   KeysOf                    // default: moves are not confirmed by their destination

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -46,7 +47,7 @@ func TestDo_EventIDIsIdempotent(t *testing.T) {
 	w.wantRequests(t, 1)
 
 	c.Source.Location = disk
-	if _, err := f.do(c); !isA[*ConflictError](err) {
+	if _, err := f.do(c); !isA[*lifecycle.ConflictError](err) {
 		t.Errorf("another command with the same ID: got %v, want a ConflictError", err)
 	}
 }
@@ -58,8 +59,8 @@ func TestLead_EndsWithItsCommands(t *testing.T) {
 	done := f.start(clearWithID("e"))
 	<-w.arrived
 	f.stepDown()
-	wantError(t, <-done, ErrOutcomeUnknown)
-	wantError(t, <-f.start(clearOf("i")), ErrNotLeading)
+	wantError(t, <-done, lifecycle.ErrOutcomeUnknown)
+	wantError(t, <-f.start(clearOf("i")), lifecycle.ErrNotLeading)
 
 	f.lead(2)
 	f.wantFailure(clearWithID("e"), registry.EventInterrupted, CauseInterrupted, "")
@@ -126,11 +127,11 @@ func TestDo_UnknownProposalOutcome(t *testing.T) {
 // If the log rejects the first entry, the command fails with a definite error, and its event ID can be used again.
 func TestDo_RejectedProposal(t *testing.T) {
 	for _, tt := range []struct{ err, want error }{
-		{cluster.ErrNotLeader, ErrNotLeading},
-		{cluster.ErrNoLeader, ErrNotLeading},
-		{cluster.ErrStopped, ErrNotLeading},
-		{cluster.ErrBusy, ErrBusy},
-		{context.DeadlineExceeded, ErrBusy},
+		{cluster.ErrNotLeader, lifecycle.ErrNotLeading},
+		{cluster.ErrNoLeader, lifecycle.ErrNotLeading},
+		{cluster.ErrStopped, lifecycle.ErrNotLeading},
+		{cluster.ErrBusy, lifecycle.ErrBusy},
+		{context.DeadlineExceeded, lifecycle.ErrBusy},
 		{cluster.ErrTooLarge, cluster.ErrTooLarge},
 		{cluster.ErrInvalid, cluster.ErrInvalid},
 	} {
@@ -139,7 +140,8 @@ func TestDo_RejectedProposal(t *testing.T) {
 			w := f.startEngine("i", replyTokens(3))[0]
 			proposals := 0
 			f.log.SetFault(func(context.Context, []byte) (bool, error) { proposals++; return false, tt.err })
-			if _, err := f.do(clearWithID("e")); !errors.Is(err, tt.want) || errors.Is(err, ErrOutcomeUnknown) {
+			if _, err := f.do(clearWithID("e")); !errors.Is(err, tt.want) ||
+				errors.Is(err, lifecycle.ErrOutcomeUnknown) {
 				t.Errorf("got error %v, want only %v", err, tt.want)
 			}
 			if proposals != 1 {
@@ -179,7 +181,7 @@ func TestDo_MaxOpen(t *testing.T) {
 	f.startEngine("j", replyTokens(1))
 	first := f.start(pinOf("i", 4))
 	<-w.arrived
-	wantError(t, <-f.start(pinOf("j", 4)), ErrBusy)
+	wantError(t, <-f.start(pinOf("j", 4)), lifecycle.ErrBusy)
 	close(release)
 	wantError(t, <-first, nil)
 	if s := f.exec.Stats(); s.Open != 0 || s.Finished[Outcome{registry.CommandPin, "done"}] != 1 {
@@ -195,7 +197,7 @@ func TestDo_MaxTokens(t *testing.T) {
 	f.startEngine("j", replyTokens(1))
 	first := f.start(pinOf("i", 3))
 	<-w.arrived
-	wantError(t, <-f.start(pinOf("j", 2)), ErrBusy)
+	wantError(t, <-f.start(pinOf("j", 2)), lifecycle.ErrBusy)
 	f.wantDone(pinOf("j", 1), 1)
 	close(release)
 	wantError(t, <-first, nil)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
@@ -35,8 +36,8 @@ func TestFence_RunningCommand(t *testing.T) {
 			running := p.clear(0, "e")
 			<-w.arrived
 			changeLeader(p, stepDown)
-			(<-running).wantError(t, "e", ErrOutcomeUnknown)
-			wantError(t, (<-p.clear(0, "e")).err, ErrNotLeading)
+			(<-running).wantError(t, "e", lifecycle.ErrOutcomeUnknown)
+			wantError(t, (<-p.clear(0, "e")).err, lifecycle.ErrNotLeading)
 
 			p.lead(1)
 			for range 2 {
@@ -65,8 +66,8 @@ func TestFence_QueuedCommand(t *testing.T) {
 		return p.nodes[1].Registry().Totals().OpenEvents == 2
 	})
 	stepDown()
-	(<-running).wantError(t, "running", ErrOutcomeUnknown)
-	(<-queued).wantError(t, "queued", ErrOutcomeUnknown)
+	(<-running).wantError(t, "running", lifecycle.ErrOutcomeUnknown)
+	(<-queued).wantError(t, "queued", lifecycle.ErrOutcomeUnknown)
 
 	p.elect(1)
 	p.lead(1)
@@ -89,21 +90,21 @@ func TestFence_LeadershipLostDuringProposal(t *testing.T) {
 		wantDetail   string // on the new leader; "" if it executes the command
 	}{
 		{name: "create rejected", entry: fsm.TypeCreateEvent, proposalErr: rejected,
-			wantErr: ErrNotLeading},
+			wantErr: lifecycle.ErrNotLeading},
 		{name: "create lost", entry: fsm.TypeCreateEvent, proposalErr: unknown,
-			wantErr: ErrOutcomeUnknown},
+			wantErr: lifecycle.ErrOutcomeUnknown},
 		{name: "create committed", entry: fsm.TypeCreateEvent, proposalErr: unknown, committed: true,
-			wantErr: ErrOutcomeUnknown, wantDetail: notSent},
+			wantErr: lifecycle.ErrOutcomeUnknown, wantDetail: notSent},
 		{name: "run rejected", entry: fsm.TypeRunEvent, proposalErr: rejected,
-			wantErr: ErrOutcomeUnknown, wantDetail: notSent},
+			wantErr: lifecycle.ErrOutcomeUnknown, wantDetail: notSent},
 		{name: "run lost", entry: fsm.TypeRunEvent, proposalErr: unknown,
-			wantErr: ErrOutcomeUnknown, wantDetail: notSent},
+			wantErr: lifecycle.ErrOutcomeUnknown, wantDetail: notSent},
 		{name: "run committed", entry: fsm.TypeRunEvent, proposalErr: unknown, committed: true,
-			wantErr: ErrOutcomeUnknown, wantDetail: maybeSent},
+			wantErr: lifecycle.ErrOutcomeUnknown, wantDetail: maybeSent},
 		{name: "finish rejected", entry: fsm.TypeFinishEvent, proposalErr: rejected,
-			wantErr: ErrOutcomeUnknown, wantRequests: 1, wantDetail: maybeSent},
+			wantErr: lifecycle.ErrOutcomeUnknown, wantRequests: 1, wantDetail: maybeSent},
 		{name: "finish lost", entry: fsm.TypeFinishEvent, proposalErr: unknown,
-			wantErr: ErrOutcomeUnknown, wantRequests: 1, wantDetail: maybeSent},
+			wantErr: lifecycle.ErrOutcomeUnknown, wantRequests: 1, wantDetail: maybeSent},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			w := startWorker(t, 0, replyTokens(7))
@@ -123,7 +124,7 @@ func TestFence_LeadershipLostDuringProposal(t *testing.T) {
 			stepDown()
 			r := <-done
 			r.wantError(t, "e", tt.wantErr)
-			if tt.wantErr != ErrNotLeading && errors.Is(r.err, ErrNotLeading) {
+			if tt.wantErr != lifecycle.ErrNotLeading && errors.Is(r.err, lifecycle.ErrNotLeading) {
 				t.Errorf("got error %v, want it not to wrap ErrNotLeading", r.err)
 			}
 			w.wantRequests(t, tt.wantRequests)
@@ -187,9 +188,9 @@ func TestLead_WaitsForRequestsInFlight(t *testing.T) {
 		if returned.Load() {
 			t.Error("Lead returned during a request, want it to wait")
 		}
-		wantError(t, <-f.start(clearOf("i")), ErrNotLeading)
+		wantError(t, <-f.start(clearOf("i")), lifecycle.ErrNotLeading)
 		close(release)
-		wantError(t, <-done, ErrOutcomeUnknown)
+		wantError(t, <-done, lifecycle.ErrOutcomeUnknown)
 	})
 }
 
@@ -218,7 +219,7 @@ func TestFence_PauseBeforeSending(t *testing.T) {
 			if deposed {
 				<-rejected
 				stepDown()
-				(<-done).wantError(t, "e", ErrOutcomeUnknown)
+				(<-done).wantError(t, "e", lifecycle.ErrOutcomeUnknown)
 				w.wantRequests(t, 0)
 			} else {
 				(<-done).wantTokens(t, 7)

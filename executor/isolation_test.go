@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/health/timeouts"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -31,7 +32,7 @@ func TestHungEngine_LeavesRoomForOthers(t *testing.T) {
 					f.detach(pin)
 				}
 				began := time.Now()
-				if _, err := f.do(pin); !errors.Is(err, ErrBusy) || !strings.Contains(err.Error(), `"hung"`) {
+				if _, err := f.do(pin); !errors.Is(err, lifecycle.ErrBusy) || !strings.Contains(err.Error(), `"hung"`) {
 					t.Errorf("got %v, want ErrBusy with the engine's name", err)
 				}
 				f.wantDone(pinOf("healthy", tt.tokens), 8)

@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
@@ -45,7 +46,7 @@ func (l pinLister) pins(t *testing.T, isUpgraded bool) ([]Pin, error) {
 		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a", Worker: rank}, IP: "10.0.0.1",
 			Port: rank + 1, Plugin: true, PluginProtocol: protocol})
 	}
-	e, err := New(Options{Log: struct{ Log }{}, Registry: func() *registry.Registry { return reg }, Dialer: l,
+	e, err := New(Options{Log: struct{ lifecycle.Log }{}, Registry: func() *registry.Registry { return reg }, Dialer: l,
 		Now: time.Now})
 	if err != nil {
 		t.Fatal(err)

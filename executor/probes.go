@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -147,7 +148,7 @@ func (e *Executor) runProbe(term context.Context, pr *probe) {
 		select {
 		case <-pr.done:
 		case <-term.Done():
-			e.probes.end(pr, func() error { return ErrNotLeading })
+			e.probes.end(pr, func() error { return lifecycle.ErrNotLeading })
 		case <-pr.retry:
 			cancelRetry()
 			cancelRetry = attempt()

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -114,7 +115,7 @@ func TestDo_DeadlineWhileQueued(t *testing.T) {
 
 	c := clearWithID("queued")
 	c.Deadline = 50 * time.Millisecond
-	if ev, err := f.do(c); !errors.Is(err, ErrBusy) || ev.State != registry.EventFailed {
+	if ev, err := f.do(c); !errors.Is(err, lifecycle.ErrBusy) || ev.State != registry.EventFailed {
 		t.Errorf("got state %q and error %v, want failed and ErrBusy", ev.State, err)
 	}
 	f.wantFailure(c, registry.EventFailed, CauseUnsent, "")

@@ -11,6 +11,7 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
@@ -224,7 +225,7 @@ func TestReuse_LeaderIsDeposed(t *testing.T) {
 	done := f.start(clearOf("i"))
 	<-rejected
 	f.stepDown()
-	wantError(t, <-done, ErrOutcomeUnknown)
+	wantError(t, <-done, lifecycle.ErrOutcomeUnknown)
 	w.wantRequests(t, 1)
 	if got := len(f.exec.zmq.sockets); got != 0 {
 		t.Errorf("got %d open sockets after the term, want 0", got)

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/health/fault"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
@@ -99,7 +100,7 @@ func (s *simulation) judge() *oracle {
 	for _, c := range s.commands {
 		if c.accepted.IsZero() {
 			o.check(len(c.requests) == 0, "truth", "%s was refused, but sent", c)
-			o.check(!errors.Is(c.err, ErrBusy) || o.wouldHaveExpired(c), "progress",
+			o.check(!errors.Is(c.err, lifecycle.ErrBusy) || o.wouldHaveExpired(c), "progress",
 				"%s was refused, although it could have started in time: %v", c, c.err)
 			continue
 		}

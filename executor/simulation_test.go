@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -547,7 +548,7 @@ func (s *simulation) send(c Command) (registry.Event, error) {
 		leader := s.leader
 		s.mu.Unlock()
 		ev, err := leader.Do(context.Background(), c)
-		if !errors.Is(err, ErrNotLeading) && !errors.Is(err, ErrOutcomeUnknown) {
+		if !errors.Is(err, lifecycle.ErrNotLeading) && !errors.Is(err, lifecycle.ErrOutcomeUnknown) {
 			return ev, err
 		}
 		time.Sleep(s.draw(time.Second, c.EventID))

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/limits"
@@ -62,7 +63,7 @@ func (c *counters) recordFinished(kind registry.CommandKind, ev registry.Event, 
 	end := string(ev.State)
 	switch {
 	case err == nil:
-	case errors.Is(err, ErrOutcomeUnknown):
+	case errors.Is(err, lifecycle.ErrOutcomeUnknown):
 		end = "unknown"
 	case !ev.State.Final() || ev.State == "":
 		end = "refused"

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 )
 
 // commitAllowance is how much time for commits a command gets in addition to its deadline, so that a short deadline
@@ -48,7 +50,7 @@ func (op *operation) awaitTurn() error {
 		err = op.awaitWorkers(ctx)
 	}
 	if termCtx.Err() != nil {
-		return ErrNotLeading
+		return lifecycle.ErrNotLeading
 	}
 	return err
 }
@@ -145,5 +147,5 @@ func (op *operation) replan() error {
 // errBusy returns the error of a command whose deadline has passed before its turn.
 func (op *operation) errBusy() error {
 	return fmt.Errorf("the workers of instance %q were busy with earlier commands for %s: %w",
-		op.command.Source.Instance, op.command.Deadline, ErrBusy)
+		op.command.Source.Instance, op.command.Deadline, lifecycle.ErrBusy)
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/registry/index"
 )
 
 // sweepSlots is the number of index slots that are swept for the keys of dropped holders after each entry. A sweep
@@ -71,7 +72,7 @@ func New(opts Options) *FSM {
 		opts.Logger = hclog.NewNullLogger()
 	}
 	if opts.Registry.Memory == nil {
-		opts.Registry.Memory = func() registry.Memory { return hugemem.New() }
+		opts.Registry.Memory = func() index.Memory { return hugemem.New() }
 	}
 	f := &FSM{opts: opts, logger: opts.Logger, dec: decoder{planes: opts.Planes}}
 	f.registry.Store(registry.New(opts.Registry))

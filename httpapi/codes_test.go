@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -23,13 +24,13 @@ func TestCodes_Verdicts(t *testing.T) {
 		{"no leader", fmt.Errorf("x: %w", cluster.ErrNoLeader), rest.CodeNoLeader, rest.NotDone},
 		{"starting", cluster.ErrStarting, rest.CodeStarting, rest.NotDone},
 		{"stopped", cluster.ErrStopped, rest.CodeStopping, rest.NotDone},
-		{"executor is not leading", executor.ErrNotLeading, rest.CodeNoLeader, rest.NotDone},
+		{"executor is not leading", lifecycle.ErrNotLeading, rest.CodeNoLeader, rest.NotDone},
 		{"stopped during a proposal", fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, cluster.ErrStopped),
 			rest.CodeUnknownOutcome, rest.MaybeDone},
-		{"deposed during a command", fmt.Errorf("%w: %w", executor.ErrOutcomeUnknown, cluster.ErrNotLeader),
+		{"deposed during a command", fmt.Errorf("%w: %w", lifecycle.ErrOutcomeUnknown, cluster.ErrNotLeader),
 			rest.CodeUnknownOutcome,
 			rest.MaybeDone},
-		{"busy", executor.ErrBusy, rest.CodeBusy, rest.Final},
+		{"busy", lifecycle.ErrBusy, rest.CodeBusy, rest.Final},
 		{"joining replica is unreachable", cluster.ErrUnreachable, rest.CodePeer,
 			rest.Final},
 		{"interrupted", &executor.CommandError{Cause: executor.CauseInterrupted}, rest.CodeInterrupted, rest.Final},

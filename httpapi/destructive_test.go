@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -146,7 +147,7 @@ func TestWrites_RejectScopesInOtherSpellings(t *testing.T) {
 	})
 	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
 		t.Errorf("%s was executed", c.Kind)
-		return registry.Event{}, executor.ErrBusy
+		return registry.Event{}, lifecycle.ErrBusy
 	}
 	for _, rt := range r.s.Routes {
 		if rt.Method == "GET" || rt.Role == access.Read {

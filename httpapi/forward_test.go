@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil"
@@ -60,7 +61,7 @@ func TestForward_ReturnsLeadersResponse(t *testing.T) {
 		{"interrupted", "/clear", clearE1,
 			&executor.CommandError{Event: partial, Cause: executor.CauseInterrupted}, 502},
 		{"unknown instance", "/clear", clearE1, &executor.UnknownInstanceError{Instance: "a"}, 404},
-		{"busy", "/clear", clearE1, fmt.Errorf("x: %w", executor.ErrBusy), 503},
+		{"busy", "/clear", clearE1, fmt.Errorf("x: %w", lifecycle.ErrBusy), 503},
 		{"internal error", "/clear", clearE1, errors.New("unexpected"), 500},
 	} {
 		runInVirtualTime(t, tt.name, func(t *testing.T) {
@@ -155,8 +156,8 @@ func TestForward_RetriesOnNextLeader(t *testing.T) {
 // successor.
 func TestForward_DeposedLeader(t *testing.T) {
 	for name, err := range map[string]error{
-		"before the proposal": executor.ErrNotLeading,
-		"during the proposal": fmt.Errorf("event: %w: %w", executor.ErrOutcomeUnknown, cluster.ErrUnknownOutcome),
+		"before the proposal": lifecycle.ErrNotLeading,
+		"during the proposal": fmt.Errorf("event: %w: %w", lifecycle.ErrOutcomeUnknown, cluster.ErrUnknownOutcome),
 	} {
 		runInVirtualTime(t, name, func(t *testing.T) {
 			c := newFakeCluster(t, 2)
@@ -508,7 +509,7 @@ func TestForward_QueuedCommandSurvivesAnElection(t *testing.T) {
 		ready := time.Now().Add(21 * time.Second)
 		c.rigs[2].exec.do = func(ctx context.Context, cmd executor.Command) (registry.Event, error) {
 			if time.Now().Before(ready) {
-				return registry.Event{}, executor.ErrNotLeading
+				return registry.Event{}, lifecycle.ErrNotLeading
 			}
 			return c.execute(ctx, cmd)
 		}

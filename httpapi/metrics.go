@@ -7,6 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/httpapi/history"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
@@ -52,9 +53,9 @@ func (s *Server) countHits(promptTokens int, hits []promptkeys.Hit) {
 }
 
 // historyCounters returns the counters from which the activity history is sampled.
-func (s *Server) historyCounters() replica.HistoryCounters {
+func (s *Server) historyCounters() history.Counters {
 	stats := s.opts.Ingest.Stats()
-	return replica.HistoryCounters{Events: s.opts.State.Stats().Operations,
+	return history.Counters{Events: s.opts.State.Stats().Operations,
 		Lookups: s.Counts.Seconds("/lookup", "/query"), Commits: stats.CommitSeconds,
 		P2PLookups: stats.P2PHits + stats.P2PMisses, P2PHits: stats.P2PHits}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 	"github.com/kvctrl/kvctrl/registry"
@@ -38,7 +39,7 @@ func undecodable(instance, id string, tokens int) string {
 // fullQueue returns the leader's refusal of a command for a slow engine.
 func fullQueue(isByLength bool) error {
 	throttle := share.Throttle{Duration: share.MaxThrottle, Interval: time.Second, IsByLength: isByLength}
-	return &share.FullError{Err: executor.ErrBusy, Throttle: throttle}
+	return &share.FullError{Err: lifecycle.ErrBusy, Throttle: throttle}
 }
 
 // overfill fills the queue of an engine and waits for age. It then checks that r refuses one more pin, which makes r
@@ -195,7 +196,7 @@ func TestOverload_ThrottleIsNoWiderThanTheRefusal(t *testing.T) {
 		"too many commands":   {refusal: full, path: "/pin", first: pinOf(100), next: pinOf(1), isRefused: true},
 		"longer prompt":       {refusal: tooLong, path: "/pin", first: pinOf(100), next: pinOf(200), isRefused: true},
 		"shorter prompt":      {refusal: tooLong, path: "/pin", first: pinOf(100), next: pinOf(50)},
-		"another cause":       {refusal: executor.ErrBusy, path: "/pin", first: pinOf(1), next: pinOf(1)},
+		"another cause":       {refusal: lifecycle.ErrBusy, path: "/pin", first: pinOf(1), next: pinOf(1)},
 		"repeated field": {refusal: full, path: "/pin", first: pinOf(1),
 			next: `{"instance_id":"a","location":"l","tokens":[1],"instance_id":"b"}`},
 		"nested field": {refusal: full, path: "/pin", first: pinOf(1),

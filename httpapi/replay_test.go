@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -26,7 +27,7 @@ func TestCommand_ReplayIsMarkedInTheBody(t *testing.T) {
 		{name: "without waiting", query: "?wait=false", wantWarnings: []string{replay}},
 		{name: "failure", err: &executor.CommandError{Event: event, Cause: executor.CauseWorkerError},
 			wantWarnings: []string{replay, "earlier"}},
-		{name: "ID of another command", err: &executor.ConflictError{Event: event}},
+		{name: "ID of another command", err: &lifecycle.ConflictError{Event: event}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newRig(t)

@@ -15,7 +15,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
@@ -77,7 +77,7 @@ func TestServer_TLSRenewed(t *testing.T) {
 	}
 	isReported := func() bool {
 		return slices.ContainsFunc(r.s.FullStatus(t.Context()).Problems,
-			func(p replica.Problem) bool { return p.Code == "reload_failing" })
+			func(p problem.Problem) bool { return p.Code == "reload_failing" })
 	}
 	wantEqual(t, "the mismatch is reported", isReported(), true)
 	replace(t, newKey, key)

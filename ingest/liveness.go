@@ -36,7 +36,7 @@ const neverSuspect = -1
 
 // LivenessOptions configures LivenessTask.
 type LivenessOptions struct {
-	Log   Log
+	Log   cluster.Log
 	State State
 	// Heard removes and returns the last-seen times that all replicas have recorded since the previous call
 	// (Server.TakeHeard). PutBack requeues the times that could not be committed.

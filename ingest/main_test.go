@@ -277,7 +277,7 @@ func (c *fakeClock) advance(by time.Duration) { c.elapsed.Add(int64(by)) }
 func (ts *testServer) reportLiveness(t testing.TB, clock *fakeClock) {
 	t.Helper()
 	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: ts.server.opts.Submitter.(Log), State: ts.log, Heard: ts.server.TakeHeard,
+		Log: ts.server.opts.Submitter.(cluster.Log), State: ts.log, Heard: ts.server.TakeHeard,
 		PutBack: ts.server.PutBackHeard, Gone: ts.server.Gone,
 	}}
 	now := micros(clock.now())

@@ -154,11 +154,8 @@ type Options struct {
 
 	// Memory gives each registry the memory for its index's large tables; nil means Go's
 	// heap.
-	Memory func() Memory
+	Memory func() index.Memory
 }
-
-// Memory is memory outside of Go's heap.
-type Memory = index.Memory
 
 func (o Options) withDefaults() Options {
 	o.MaxEvents = cmp.Or(o.MaxEvents, 10_000)

@@ -88,7 +88,7 @@ func (s *Server) addAgentProblems(registered []directory.Server, problems *repli
 	reports := s.agents.current(s.opts.Now())
 	for _, server := range registered {
 		report := reports[server.Lease]
-		add := func(f replica.Finding) { problems.AddFinding(f.Of(problem.Server, server.ID)) }
+		add := func(f problem.Finding) { problems.AddFinding(f.Of(problem.Server, server.ID)) }
 		switch {
 		case report.rejectsEvents:
 			add(problem.AgentRejectsEvents.New("its agent has dropped cache events that it could not queue or deliver"))

@@ -36,7 +36,7 @@ func TestRegister_RejectsInvalidAndOversizedFields(t *testing.T) {
 			{"long URL", `{"ip":"h","http_port":1,"p2p_advertised_url":"` + strings.Repeat("u", 1025) + `"}`,
 				"string_too_long", "p2p_advertised_url"},
 			{"much metadata", `{"ip":"h","http_port":1,"metadata":{"n":"` +
-				strings.Repeat("v", mpfsm.MaxMetadata) + `"}}`, "too_long", "metadata"},
+				strings.Repeat("v", directory.MaxMetadata) + `"}}`, "too_long", "metadata"},
 			{"metadata is a list", `{"ip":"h","http_port":1,"metadata":[]}`, "dict_type", "metadata"},
 			{"metadata is null", `{"ip":"h","http_port":1,"metadata":null}`, "dict_type", "metadata"},
 			{"metadata with null", `{"ip":"h","http_port":1,"metadata":{"a":null}}`, "string_type", "metadata"},
@@ -63,7 +63,7 @@ func TestRegister_RejectsInvalidAndOversizedFields(t *testing.T) {
 			"instance_id": strings.Repeat("i", 1024), "ip": strings.Repeat("h.", 126), "http_port": 65535,
 			"mq_port": 65535, "chunk_size": directory.MaxChunkSize,
 			"p2p_advertised_url": strings.Repeat("u", 1024),
-			"metadata":           map[string]string{"n": strings.Repeat("v", mpfsm.MaxMetadata-1)},
+			"metadata":           map[string]string{"n": strings.Repeat("v", directory.MaxMetadata-1)},
 		})
 		if err != nil {
 			t.Fatal(err)

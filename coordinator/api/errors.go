@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net/http"
 
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -53,7 +54,7 @@ func errorResponse(err error) *rest.Problem {
 		case lifecycle.CauseUnsent:
 			problem.Code = rest.CodeUnsent
 		}
-	case errors.As(err, new(*servers.Error)): // The code stays codeServerFailed.
+	case errors.As(err, new(*client.Error)): // The code stays codeServerFailed.
 	case errors.Is(err, lifecycle.ErrBusy):
 		problem.Code = rest.CodeBusy
 	case errors.Is(err, lifecycle.ErrOutcomeUnknown):

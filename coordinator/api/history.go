@@ -9,7 +9,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/storage/evict"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/httpapi/history"
-	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -28,8 +27,8 @@ func (s *Server) observeEventCommit(receivedAt time.Time, err error) {
 }
 
 // historyStats returns the values from which the web UI's charts are computed.
-func (s *Server) historyStats() replica.HistoryCounters {
-	counters := replica.HistoryCounters{
+func (s *Server) historyStats() history.Counters {
+	counters := history.Counters{
 		Events:  s.opts.Directory.BatchStats().Applied,
 		Commits: s.eventCommits.Snapshot(),
 		Lookups: s.Counts.Seconds("/query", "/directory/lookup", "/directory/match", "/directory/blend-lookup"),

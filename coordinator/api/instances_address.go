@@ -9,7 +9,6 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
@@ -99,7 +98,7 @@ func (s *Server) annotateRegistration(r *http.Request, server *directory.Registr
 	for name, value := range server.Metadata {
 		metadataBytes += len(name) + len(value)
 	}
-	if metadataBytes > mpfsm.MaxMetadata {
+	if metadataBytes > directory.MaxMetadata {
 		return
 	}
 	server.Annotate(annotations)

@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
-	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
@@ -47,7 +46,7 @@ func (s *Server) kafkaBlocks(health kafka.Health, mayHaveBacklog bool) bool {
 
 // kafkaProblems returns a problem if the health of the leader's consumer shows that cache events cannot arrive. The
 // first event creates the topic, so a missing one counts only if a server holds chunks or has reported before.
-func (s *Server) kafkaProblems(health kafka.Health) []replica.Finding {
+func (s *Server) kafkaProblems(health kafka.Health) []problem.Finding {
 	hasEvents := func(server directory.Server) bool {
 		if hasReported := s.opts.Directory.Incarnation(server.ID) >= 0; hasReported {
 			return true
@@ -56,10 +55,10 @@ func (s *Server) kafkaProblems(health kafka.Health) []replica.Finding {
 	}
 	switch {
 	case health.Blocked():
-		return []replica.Finding{problem.KafkaUnreadable.
+		return []problem.Finding{problem.KafkaUnreadable.
 			Newf("cannot read cache events from Kafka (%s), so lookups are out of date", health.Error)}
 	case health.TopicMissing && slices.ContainsFunc(s.opts.Directory.State().Servers, hasEvents):
-		return []replica.Finding{problem.KafkaUnreadable.
+		return []problem.Finding{problem.KafkaUnreadable.
 			New("the Kafka topic does not exist, so lookups are out of date").
 			WithAdvice("check --kafka-topic, or create the topic; " + kafkaSettingsAdvice)}
 	}

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/kafka"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 func TestStatus_BlamesKafkaInsteadOfTheServers(t *testing.T) {
@@ -25,11 +25,11 @@ func TestStatus_BlamesKafkaInsteadOfTheServers(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			configure := func(o *Options) {
-				o.Probe = func(string) servers.ProbeResult { return servers.ProbeResult{HasL1Keys: tc.hasChunks} }
+				o.Probe = func(string) client.ProbeResult { return client.ProbeResult{HasL1Keys: tc.hasChunks} }
 			}
 			withReplicas(t, 1, func(t *testing.T, c *replicas) {
 				r := c.all[0]
-				check := func() []replica.Finding { return r.api.kafkaProblems(tc.health) }
+				check := func() []problem.Finding { return r.api.kafkaProblems(tc.health) }
 				r.api.AddLeaderCheck(check)
 				const registration = `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`
 				want(t, r.send(t, "POST", "/instances", registration), 200, "")

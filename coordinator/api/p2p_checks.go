@@ -6,7 +6,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/p2p"
-	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
@@ -20,7 +19,7 @@ type probedPeer struct {
 }
 
 // checkPeers returns the problems of the P2P connections between the servers. nodeID is this replica's ID.
-func checkPeers(peers []probedPeer, nodeID string) (findings []replica.Finding) {
+func checkPeers(peers []probedPeer, nodeID string) (findings []problem.Finding) {
 	if len(peers) < 2 {
 		return nil
 	}
@@ -46,7 +45,7 @@ func checkPeers(peers []probedPeer, nodeID string) (findings []replica.Finding) 
 
 // checkPorts returns a problem and true if the peers cannot connect to one of the server's P2P ports. A port that only
 // times out is no problem, because a firewall may admit the peers but not the replicas.
-func (p *probedPeer) checkPorts(severalHosts bool, nodeID string) (replica.Finding, bool) {
+func (p *probedPeer) checkPorts(severalHosts bool, nodeID string) (problem.Finding, bool) {
 	const noTransfers = "so its peers cannot read from it"
 	transferHost, _, _ := net.SplitHostPort(p.P2PURL)
 	switch {
@@ -60,5 +59,5 @@ func (p *probedPeer) checkPorts(severalHosts bool, nodeID string) (replica.Findi
 		return problem.P2PPortUnreachable.Newf("P2P address %s is local to its machine, %s", p.P2PURL, noTransfers).
 			WithAdvice("start the server with its own IP address in --p2p-advertise-url"), true
 	}
-	return replica.Finding{}, false
+	return problem.Finding{}, false
 }

@@ -9,7 +9,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
@@ -46,7 +45,7 @@ func p2pPeersOf(dir *directory.Directory, serverID string) []directory.Server {
 // Concurrency: peersLeft may be called from any goroutine.
 type withdrawalTracker struct {
 	directory *directory.Directory
-	client    *servers.Client
+	client    *client.Client
 
 	mu          sync.Mutex
 	withdrawals map[string]*withdrawal // by server ID
@@ -102,7 +101,7 @@ func (t *withdrawalTracker) find(server directory.Server, drainID string) *withd
 // Concurrency: any goroutine may call the methods.
 type peerSurvey struct {
 	directory *directory.Directory
-	client    *servers.Client
+	client    *client.Client
 	server    directory.Server
 	// assumeFrom is the time from which a peer that does not reveal its peers is assumed to have dropped the server.
 	assumeFrom time.Time
@@ -114,7 +113,7 @@ type peerSurvey struct {
 }
 
 // newPeerSurvey returns a survey that waits for patience for the peers that do not reveal their peers.
-func newPeerSurvey(dir *directory.Directory, c *servers.Client, server directory.Server,
+func newPeerSurvey(dir *directory.Directory, c *client.Client, server directory.Server,
 	patience time.Duration) *peerSurvey {
 	return &peerSurvey{directory: dir, client: c, server: server, assumeFrom: time.Now().Add(patience),
 		dropped: map[string]bool{}}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/gorilla/mux"
 
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
@@ -65,7 +66,7 @@ var fieldUnpolled = rest.Field{Name: "kvctrl_unpolled", Kind: rest.KindBool}
 // prefetchResponse is the response of POST /cache/prefetches. It includes the MP server's own response.
 type prefetchResponse struct {
 	Server string `json:"instance_id"`
-	servers.Submitted
+	client.Submitted
 	EventID string `json:"event_id"` // the operation ID
 }
 
@@ -87,13 +88,13 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 	}
 	server := request.Server
 	unpolled := request.Unpolled
-	execute := func(ctx context.Context, request servers.Request) (servers.Submitted, error) {
+	execute := func(ctx context.Context, request servers.Request) (client.Submitted, error) {
 		start := s.opts.Now()
 		outcome, err := s.opts.Commander.Prefetch(ctx, request)
 		s.countPrefetch(server, outcome, err, s.opts.Now().Sub(start), unpolled)
 		return outcome, err
 	}
-	toResponse := func(operationID string, outcome servers.Submitted) any {
+	toResponse := func(operationID string, outcome client.Submitted) any {
 		outcome.Status = cmp.Or(outcome.Status, "submitted")
 		return prefetchResponse{Server: server, Submitted: outcome, EventID: operationID}
 	}
@@ -103,7 +104,7 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 	}
 	respond := mutation.Outcome
 	mutation.Outcome = func(operation registry.Event) (int, any, error) { // The leader has not counted this one.
-		outcome, err := servers.ResultOf[servers.Submitted](operation)
+		outcome, err := servers.ResultOf[client.Submitted](operation)
 		took := time.Duration(operation.Finished-operation.Created) * time.Microsecond
 		s.countPrefetch(server, outcome, err, took, unpolled)
 		return respond(operation)
@@ -113,7 +114,7 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 
 // countPrefetch adds the result of a prefetch to the metrics, unless it was refused or is unknown. One that no
 // client can poll never counts as pending or abandoned.
-func (s *Server) countPrefetch(server string, outcome servers.Submitted, err error, took time.Duration, unpolled bool) {
+func (s *Server) countPrefetch(server string, outcome client.Submitted, err error, took time.Duration, unpolled bool) {
 	if unpolled {
 		outcome.ID = ""
 	}
@@ -142,7 +143,7 @@ func (s *Server) handlePrefetchStatus(w http.ResponseWriter, r *http.Request) er
 		return err
 	}
 	defer release()
-	ctx, cancel := context.WithTimeout(r.Context(), servers.DefaultDeadline)
+	ctx, cancel := context.WithTimeout(r.Context(), client.DefaultDeadline)
 	defer cancel()
 	status, body, err := s.opts.Servers.Prefetched(ctx, server, id.requestID)
 	var progress struct {

@@ -9,7 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
@@ -80,7 +80,7 @@ func newPrefetchTracker(factory promauto.Factory) *prefetchTracker {
 
 // recordSubmission counts a prefetch that an MP server has accepted after the given latency, and starts tracking it as
 // pending.
-func (p *prefetchTracker) recordSubmission(serverID string, outcome servers.Submitted, latency time.Duration,
+func (p *prefetchTracker) recordSubmission(serverID string, outcome client.Submitted, latency time.Duration,
 	now time.Time) {
 	p.chunksPerRequest.Observe(float64(outcome.Chunks))
 	p.submitSeconds.Observe(latency.Seconds())

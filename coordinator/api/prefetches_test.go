@@ -7,7 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 )
 
 // A prefetch that no client polls is counted as abandoned. A new submission does not scan all tracked prefetches.
@@ -16,7 +16,7 @@ func TestPrefetches_UnpolledOnesCountAsAbandoned(t *testing.T) {
 	const many = 1000
 	for i := range many {
 		now := start.Add(time.Duration(i) * time.Second / many)
-		p.recordSubmission("mp-0", servers.Submitted{ID: strconv.Itoa(i)}, 0, now)
+		p.recordSubmission("mp-0", client.Submitted{ID: strconv.Itoa(i)}, 0, now)
 	}
 	if !p.lastSweep.Equal(start) {
 		t.Errorf("got another sweep after %v, want only the first one", p.lastSweep.Sub(start))

@@ -7,7 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
@@ -26,7 +25,7 @@ func TestStatus_EveryReplicaNamesServerWhoseCommandsFail(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 		}
-		namesServer := func(p replica.Problem) bool {
+		namesServer := func(p problem.Problem) bool {
 			return p.Code == problem.ServerCommandsFail.Code && strings.HasPrefix(p.Detail, "MP server a: ")
 		}
 		wantReported := func(when string, want bool) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // A problem that many servers share is reported once, with their count. A tenant far above its quota is reported with
@@ -56,7 +57,7 @@ func TestProblems_AServerThatTheLeaderHasNotCheckedIsNotSilent(t *testing.T) {
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 		time.Sleep(heartbeatWarningAge + time.Second)
 		status := r.api.FullStatus(t.Context())
-		isSilent := slices.ContainsFunc(status.Problems, func(p replica.Problem) bool { return p.Code == "silent" })
+		isSilent := slices.ContainsFunc(status.Problems, func(p problem.Problem) bool { return p.Code == "silent" })
 		if status.Servers != 1 || isSilent {
 			t.Errorf("got %d servers and %+v, want one that is not reported as silent", status.Servers, status.Problems)
 		}

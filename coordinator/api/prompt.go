@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -122,12 +122,12 @@ func (s *Server) promptKeys(bufs *lookupBuffers) (keys []chunks.Key, numChunks i
 }
 
 // toServerPrompt converts a prompt to the format of the requests that kvctrl sends to MP servers.
-func toServerPrompt(prompt wire.Lookup) servers.Prompt {
+func toServerPrompt(prompt wire.Lookup) plan.Prompt {
 	tokenIDs := make([]int64, len(prompt.Tokens))
 	for i, id := range prompt.Tokens {
 		tokenIDs[i] = int64(id)
 	}
-	return servers.Prompt{
+	return plan.Prompt{
 		Model:     prompt.Model,
 		WorldSize: int64(prompt.World),
 		Salt:      prompt.Salt,

@@ -10,6 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
@@ -73,7 +75,7 @@ func New(o Options) (*Server, error) {
 		eventCommits:     histogram.New(commitBuckets...),
 		largeDecodeSlots: make(chan struct{}, max(1, cores-1)), // One core stays free for heartbeats.
 	}
-	if hasher, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err == nil { // The options were validated.
+	if hasher, err := tokens.New(o.HashAlgorithm, lmcache.DefaultChunkSize); err == nil { // The options were validated.
 		o.Directory.Prefixes().SetHash(hasher.Next)
 	}
 	reviews.operation = s.Operation
@@ -92,7 +94,7 @@ func New(o Options) (*Server, error) {
 		s.AddLeaderCheck(s.opts.Commander.Problems)
 	}
 	if s.opts.Kafka != nil {
-		s.AddLeaderCheck(func() []replica.Finding { return s.kafkaProblems(s.opts.Kafka.Health()) })
+		s.AddLeaderCheck(func() []problem.Finding { return s.kafkaProblems(s.opts.Kafka.Health()) })
 	}
 	s.Handle(s.Routed(routes, s.openAPIDocument()))
 	return s, nil

@@ -1,8 +1,8 @@
 package api
 
 import (
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/vanished"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -36,7 +36,7 @@ func (s *Server) describeRouting(sample *planeSample, status *replica.Status, pr
 // serverCheck is the input of the checks of one MP server.
 type serverCheck struct {
 	directory.Server
-	probe servers.ProbeResult
+	probe client.ProbeResult
 	// missedHeartbeats is true if the server's heartbeats have stopped. That problem is reported separately, and
 	// explains a closed port.
 	missedHeartbeats bool
@@ -56,7 +56,7 @@ type serverCheck struct {
 }
 
 // checkServers returns the problems and notices about the settings of all registered MP servers.
-func (s *Server) checkServers(sample *planeSample) []replica.Finding {
+func (s *Server) checkServers(sample *planeSample) []problem.Finding {
 	report := sample.routing()
 	hasEngineEvents := map[string]bool{}
 	for _, engine := range report.Engines {
@@ -64,7 +64,7 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 	}
 	dir := s.opts.Directory
 	pinnedKeys, _ := dir.PinUsage()
-	var findings []replica.Finding
+	var findings []problem.Finding
 	kafkaFails := s.LeaderFinds(problem.KafkaUnreadable)
 	var peers []probedPeer
 	for _, server := range sample.Servers {
@@ -94,8 +94,8 @@ func (s *Server) checkServers(sample *planeSample) []replica.Finding {
 }
 
 // findings runs all checks of the MP server, and returns the problems and notices that they find.
-func (c *serverCheck) findings() (all []replica.Finding) {
-	add := func(f replica.Finding) { all = append(all, f.Of(problem.Server, c.ID)) }
+func (c *serverCheck) findings() (all []problem.Finding) {
+	add := func(f problem.Finding) { all = append(all, f.Of(problem.Server, c.ID)) }
 	if c.probe.PortError != "" && !c.missedHeartbeats {
 		add(c.portProblem().On(c.nodeID))
 	}
@@ -135,7 +135,7 @@ func (c *serverCheck) findings() (all []replica.Finding) {
 }
 
 // portProblem describes the unreachable HTTP port of an MP server that is sending heartbeats.
-func (c *serverCheck) portProblem() replica.Finding {
+func (c *serverCheck) portProblem() problem.Finding {
 	f := problem.PortUnreachable.Newf("HTTP port %s is unreachable (%s), so quotas, prefetches, moves and drains fail",
 		c.Address(), c.probe.PortError)
 	switch {
@@ -159,7 +159,7 @@ func (c *serverCheck) hashesDifferently() bool {
 
 // eventsProblem describes an MP server that has sent no cache events. That is urgent only if the server is known to
 // hold chunks, because an idle one may have nothing to report.
-func (c *serverCheck) eventsProblem() replica.Finding {
+func (c *serverCheck) eventsProblem() problem.Finding {
 	f := problem.NoEvents.New("no cache events received yet, so the cache contents are unknown")
 	if c.probe.HasL1Keys {
 		f.Detail = "no cache events received although L1 holds chunks, so lookups miss them and drains fail"
@@ -172,7 +172,7 @@ func (c *serverCheck) eventsProblem() replica.Finding {
 
 // checkTokenIDs returns a finding and true if kvctrl gets no token IDs from the MP server's cache events. The check
 // trusts the server's own status over its events, because prefetched chunks have no token IDs in any transfer mode.
-func (c *serverCheck) checkTokenIDs() (f replica.Finding, found bool) {
+func (c *serverCheck) checkTokenIDs() (f problem.Finding, found bool) {
 	if c.discardsTokenIDs && c.omitsTokenIDs {
 		return problem.NoTokenIDs.
 			New("kvctrl discards the token IDs in the cache events, so KV events and drains miss the chunks").
@@ -192,7 +192,7 @@ func (c *serverCheck) checkTokenIDs() (f replica.Finding, found bool) {
 
 // checkP2P returns a notice for the servers that cannot exchange chunks with any other server. mounts maps each shared
 // L2 backend to the IDs of its servers.
-func checkP2P(all []directory.Server, mounts map[string][]string) []replica.Finding {
+func checkP2P(all []directory.Server, mounts map[string][]string) []problem.Finding {
 	if len(all) < 2 {
 		return nil
 	}
@@ -203,7 +203,7 @@ func checkP2P(all []directory.Server, mounts map[string][]string) []replica.Find
 		}
 	}
 	notice := problem.NoP2P.New("neither P2P nor a shared L2, so moves, drains and warm-ups cannot copy chunks")
-	var findings []replica.Finding
+	var findings []problem.Finding
 	for _, server := range all {
 		if server.P2PURL == "" && !hasSharedL2[server.ID] {
 			findings = append(findings, notice.Of(problem.Server, server.ID))
@@ -211,7 +211,7 @@ func checkP2P(all []directory.Server, mounts map[string][]string) []replica.Find
 	}
 	if len(findings) == len(all) {
 		notice.Detail = "the MP servers have " + notice.Detail
-		return []replica.Finding{notice}
+		return []problem.Finding{notice}
 	}
 	return findings
 }

@@ -6,13 +6,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // findingCodes returns the codes of the findings. A problem has the suffix "!".
-func findingCodes(findings []replica.Finding) string {
+func findingCodes(findings []problem.Finding) string {
 	var codes []string
 	for _, f := range findings {
 		if f.Urgent {
@@ -24,7 +25,7 @@ func findingCodes(findings []replica.Finding) string {
 }
 
 func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
-	type probe = servers.ProbeResult
+	type probe = client.ProbeResult
 	for _, tt := range []struct {
 		name       string
 		change     func(*serverCheck)
@@ -201,12 +202,12 @@ func TestCheckP2P_NamesOnlyServersThatCannotExchangeChunks(t *testing.T) {
 
 func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 	withFaults := func(o *Options) {
-		o.Probe = func(string) servers.ProbeResult { return servers.ProbeResult{PortError: "connection refused"} }
+		o.Probe = func(string) client.ProbeResult { return client.ProbeResult{PortError: "connection refused"} }
 		o.Routing = func() replica.RoutingReport {
 			return replica.RoutingReport{
 				Summary:  replica.Routing{KVEvents: &replica.KVEventsSummary{}},
 				Engines:  []replica.VLLMEngine{{Pod: "engine:8000"}},
-				Findings: []replica.Finding{{Problem: replica.Problem{Reason: replica.Reason{Code: "no_router"}}}},
+				Findings: []problem.Finding{{Problem: problem.Problem{Reason: problem.Reason{Code: "no_router"}}}},
 			}
 		}
 	}
@@ -216,7 +217,7 @@ func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 		c.store(l1Holder("mp-1"), 1, sequence(8), singleRank) // without token IDs
 		for _, path := range []string{"/status", "/admin/status"} {
 			var status struct {
-				Problems []replica.Finding
+				Problems []problem.Finding
 				Routing  replica.Routing
 			}
 			if err := json.Unmarshal(r.send(t, "GET", path, "").Body.Bytes(), &status); err != nil {

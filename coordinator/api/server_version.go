@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
@@ -24,7 +23,7 @@ var criticalAdvisories = []struct {
 }
 
 // checkVersion returns a notice and true if a version of LMCache is vulnerable or untested. An empty one is unknown.
-func checkVersion(version string) (f replica.Finding, found bool) {
+func checkVersion(version string) (f problem.Finding, found bool) {
 	release := make([]int, 3)
 	_, _ = fmt.Sscanf(version, "%d.%d.%d", &release[0], &release[1], &release[2]) // Missing numbers are 0.
 	newest := testedReleases[len(testedReleases)-1]

@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
@@ -102,7 +103,7 @@ type storagePool struct {
 	Capacity    *int64              `json:"capacity_bytes"`
 	Evicted     *l2policy.Evictions `json:"evicted"`
 	LastEvicted *rest.Seconds       `json:"last_evicted_at"`
-	Problems    []replica.Reason    `json:"problems"`
+	Problems    []problem.Reason    `json:"problems"`
 }
 
 // nilIfZero returns a pointer to a value, or nil for the zero value.
@@ -137,7 +138,7 @@ func (s *Server) handleStorage(w http.ResponseWriter, r *http.Request) error {
 			Limit:       nilIfZero(view.limit(usage)),
 			Capacity:    nilIfZero(usage.Capacity),
 			LastEvicted: optionalTimestamp(report.LastEvicted.UnixMicro()),
-			Problems:    []replica.Reason{},
+			Problems:    []problem.Reason{},
 		}
 		for i, server := range servers {
 			pool.InstanceIDs[i] = server.ID

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
@@ -128,7 +129,8 @@ func (c *Client) requestJSON(ctx context.Context, server directory.Server, metho
 // decode decodes the body of a successful response into result.
 func (r response) decode(result any) error {
 	if r.status < 200 || r.status > 299 {
-		return errorf(Refused, "the server responded with %d %s: %s", r.status, http.StatusText(r.status), r.detail())
+		return errorf(plan.Refused, "the server responded with %d %s: %s", r.status, http.StatusText(r.status),
+			r.detail())
 	}
 	if json.Unmarshal(r.body, result) != nil {
 		return r.notExpectedJSON()
@@ -137,7 +139,8 @@ func (r response) decode(result any) error {
 }
 
 func (r response) notExpectedJSON() error {
-	return errorf(BadAnswer, "the server responded with %d, but not with the expected JSON: %s", r.status, r.detail())
+	return errorf(plan.BadAnswer, "the server responded with %d, but not with the expected JSON: %s", r.status,
+		r.detail())
 }
 
 // roundTrip sends a request and returns the response. The path must already be escaped. A body that is not nil is sent
@@ -184,11 +187,11 @@ func (c *Client) stream(ctx context.Context, server directory.Server, method, pa
 		return response{}, transportError(ctx, err)
 	}
 	if len(content) > maxResponseBytes {
-		return response{}, errorf(BadAnswer, "the response exceeds the limit of %d bytes", maxResponseBytes)
+		return response{}, errorf(plan.BadAnswer, "the response exceeds the limit of %d bytes", maxResponseBytes)
 	}
 	if isGatewayError(resp.StatusCode, content) {
-		return response{}, errorf(NoAnswer, "no response: a proxy responded with %d %s; the server may have executed "+
-			"the request", resp.StatusCode, http.StatusText(resp.StatusCode))
+		return response{}, errorf(plan.NoAnswer, "no response: a proxy responded with %d %s; the server may have "+
+			"executed the request", resp.StatusCode, http.StatusText(resp.StatusCode))
 	}
 	return response{status: resp.StatusCode, body: content, date: resp.Header.Get("Date")}, nil
 }
@@ -199,15 +202,15 @@ func (c *Client) stream(ctx context.Context, server directory.Server, method, pa
 func (c *Client) checkAllowed(server directory.Server, method string) error {
 	switch {
 	case server.IP == "" && server.HTTPPort == 0: // the zero Server, which a lookup returns after a deregistration
-		return errorf(Unreachable, "request not sent: the server is no longer registered")
+		return errorf(plan.Unreachable, "request not sent: the server is no longer registered")
 	case server.Unverified():
-		return errorf(Unreachable, "request not sent: the server's registration was restored from a backup, "+
+		return errorf(plan.Unreachable, "request not sent: the server's registration was restored from a backup, "+
 			"and the server has not registered with this cluster since; retry after its next heartbeat")
 	case loopback.IsRemote(server.Annotations().From, server.IP):
-		return errorf(Unreachable, "request not sent: the server registered the loopback address %s from another "+
+		return errorf(plan.Unreachable, "request not sent: the server registered the loopback address %s from another "+
 			"machine; start it with --coordinator-advertise-ip", server.Address())
 	case c.rejectDeletes && method == http.MethodDelete:
-		return errorf(Unreachable, "bug: a delete request bypassed the gate and was not sent")
+		return errorf(plan.Unreachable, "bug: a delete request bypassed the gate and was not sent")
 	}
 	return nil
 }
@@ -254,7 +257,7 @@ func (c *Client) acquireSlot(ctx context.Context, serverID string) (release func
 	}
 	target := share.Target{Member: serverID}
 	if err := c.slots.Acquire(ctx, target); err != nil {
-		return nil, errorf(Unreachable, "request not sent before the deadline: %v", err)
+		return nil, errorf(plan.Unreachable, "request not sent before the deadline: %v", err)
 	}
 	return func() { c.slots.Release(target) }, nil
 }

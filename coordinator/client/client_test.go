@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
@@ -97,15 +98,15 @@ func TestClient_SendsRequestsInLMCacheFormat(t *testing.T) {
 		}
 	})
 	c, ctx, force := newClient(t, "first"), t.Context(), false
-	d, err := c.Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{sampleKey}})
+	d, err := c.Delete(ctx, m.Server, plan.Deletion{Keys: []chunks.Key{sampleKey}})
 	if err != nil || d != (Deleted{Deleted: 4, Skipped: 1}) {
 		t.Errorf("Delete: got %+v, %v, want 4 deleted and 1 skipped", d, err)
 	}
 	if _, err := c.Delete(ctx, m.Server,
-		Deletion{Keys: []chunks.Key{sampleKey}, Tier: "all", Force: &force, Adapter: "fs"}); err != nil {
+		plan.Deletion{Keys: []chunks.Key{sampleKey}, Tier: "all", Force: &force, Adapter: "fs"}); err != nil {
 		t.Error(err)
 	}
-	prompt := Prompt{Model: "m", WorldSize: 2, Tokens: []int64{1, 2}, Salt: "t"}
+	prompt := plan.Prompt{Model: "m", WorldSize: 2, Tokens: []int64{1, 2}, Salt: "t"}
 	if s, err := c.Prefetch(ctx, m.Server, prompt); err != nil ||
 		s != (Submitted{"job-1", 2, "submitted"}) {
 		t.Errorf("Prefetch: got %+v, %v, want job-1 submitted", s, err)
@@ -136,29 +137,29 @@ func TestClient_ClassifiesFailuresAndNeverRetries(t *testing.T) {
 	for _, tt := range []struct {
 		name        string
 		handler     http.HandlerFunc
-		want        Failure
+		want        plan.Failure
 		wantMessage string
 	}{
 		{"fails with 200", respondWith(200, `{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`),
-			Refused, "adapter timed out"},
-		{"refuses", respondWith(400, `{"detail":"batch too large"}`), Refused, "400 Bad Request: batch too large"},
-		{"refuses at length", respondWith(500, strings.Repeat("ü", 1000)), Refused, "üü..."},
-		{"no JSON", respondWith(200, "no json"), BadAnswer, "no json"},
-		{"other JSON", respondWith(200, `{"a":1}`), BadAnswer, `{"a":1}`},
-		{"no answer", respondWith(204, ``), BadAnswer, "empty body"},
+			plan.Refused, "adapter timed out"},
+		{"refuses", respondWith(400, `{"detail":"batch too large"}`), plan.Refused, "400 Bad Request: batch too large"},
+		{"refuses at length", respondWith(500, strings.Repeat("ü", 1000)), plan.Refused, "üü..."},
+		{"no JSON", respondWith(200, "no json"), plan.BadAnswer, "no json"},
+		{"other JSON", respondWith(200, `{"a":1}`), plan.BadAnswer, `{"a":1}`},
+		{"no answer", respondWith(204, ``), plan.BadAnswer, "empty body"},
 		{"endless", func(w http.ResponseWriter, _ *http.Request) {
 			for b := make([]byte, 1<<20); ; {
 				if _, err := w.Write(b); err != nil {
 					return
 				}
 			}
-		}, BadAnswer, "exceeds the limit"},
+		}, plan.BadAnswer, "exceeds the limit"},
 		{"redirects", func(w http.ResponseWriter, r *http.Request) {
 			http.Redirect(w, r, fmt.Sprintf("http://%s:%d/cache/objects", elsewhere.IP, elsewhere.HTTPPort),
 				http.StatusTemporaryRedirect)
-		}, Refused, "307"},
-		{"hangs up", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, NoAnswer, "EOF"},
-		{"hangs", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, NoAnswer, "timed out"},
+		}, plan.Refused, "307"},
+		{"hangs up", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, plan.NoAnswer, "EOF"},
+		{"hangs", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, plan.NoAnswer, "timed out"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			m := newHTTPMock(t, "a", tt.handler)
@@ -169,7 +170,7 @@ func TestClient_ClassifiesFailuresAndNeverRetries(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), wait)
 			defer cancel()
 			var e *Error
-			_, err := newClient(t, "k").Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{sampleKey}})
+			_, err := newClient(t, "k").Delete(ctx, m.Server, plan.Deletion{Keys: []chunks.Key{sampleKey}})
 			if !errors.As(err, &e) || e.Failure != tt.want || !strings.Contains(e.Why, tt.wantMessage) {
 				t.Errorf("got %#v, want failure %v with %q", err, tt.want, tt.wantMessage)
 			}
@@ -218,8 +219,8 @@ func TestClient_ClosesIdleConnectionsBeforeTheServerDoes(t *testing.T) {
 func TestClient_RefusedConnectionMeansNotSent(t *testing.T) {
 	gone := serverAt(t, "gone", testutil.ClosedAddr(t))
 	var e *Error
-	if _, err := newClient(t, "").Delete(t.Context(), gone, Deletion{}); !errors.As(err, &e) ||
-		e.Failure != Unreachable {
+	if _, err := newClient(t, "").Delete(t.Context(), gone, plan.Deletion{}); !errors.As(err, &e) ||
+		e.Failure != plan.Unreachable {
 		t.Errorf("got %v, want an Unreachable error", err)
 	}
 }
@@ -230,8 +231,8 @@ func TestClient_SendsNothingToServerThatIsNotRegistered(t *testing.T) {
 		t.Errorf("dialed %q, want no connection", addr)
 		return nil, errors.New("not in this test")
 	}
-	_, err := c.Delete(t.Context(), directory.Server{}, Deletion{})
-	if e, ok := errors.AsType[*Error](err); !ok || e.Failure != Unreachable {
+	_, err := c.Delete(t.Context(), directory.Server{}, plan.Deletion{})
+	if e, ok := errors.AsType[*Error](err); !ok || e.Failure != plan.Unreachable {
 		t.Errorf("got %v, want an Unreachable error", err)
 	}
 }
@@ -247,7 +248,7 @@ func TestClient_UsesRegisteredIPOnlyAsHost(t *testing.T) {
 		"10.0.0.1": "10.0.0.1:80", "::1": "[::1]:80", "[::1]": "[::1]:80", "h/a?b#": "h/a?b#:80",
 	} {
 		_, err := c.Delete(t.Context(), directory.Server{Registration: directory.Registration{IP: ip, HTTPPort: 80}},
-			Deletion{})
+			plan.Deletion{})
 		if dialed != want || err == nil {
 			t.Errorf("%s: dialed %s, want %s; %v", ip, dialed, want, err)
 		}
@@ -274,7 +275,7 @@ func TestClient_LimitsConnectionsPerServer(t *testing.T) {
 	for range 5 {
 		for range 2 * maxConnsPerServer {
 			all.Go(func() {
-				if _, err := c.Delete(t.Context(), m.Server, Deletion{}); err != nil {
+				if _, err := c.Delete(t.Context(), m.Server, plan.Deletion{}); err != nil {
 					t.Error(err)
 				}
 			})

@@ -6,18 +6,19 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
 // CompactPrompt is a Prompt that takes about three bytes per token instead of eight, for a command that may have to
 // wait for its server.
 type CompactPrompt struct {
-	prompt Prompt // without its tokens
+	prompt plan.Prompt // without its tokens
 	count  int
 	tokens []byte // varints
 }
 
 // Compact returns the compact form of a prompt, which does not refer to its tokens.
-func Compact(p Prompt) CompactPrompt {
+func Compact(p plan.Prompt) CompactPrompt {
 	compact := CompactPrompt{prompt: p, count: len(p.Tokens), tokens: make([]byte, 0, 3*len(p.Tokens))}
 	compact.prompt.Tokens = nil
 	for _, id := range p.Tokens {
@@ -27,7 +28,7 @@ func Compact(p Prompt) CompactPrompt {
 }
 
 // Expand returns the original prompt. Its tokens are never nil.
-func (p CompactPrompt) Expand() Prompt {
+func (p CompactPrompt) Expand() plan.Prompt {
 	prompt := p.prompt
 	rest := p.tokens
 	prompt.Tokens = make([]int64, p.count)

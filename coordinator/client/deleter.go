@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
 // ForCommands returns the two halves of a Commander's client. Both use the connections and request slots of c, and
@@ -33,6 +34,6 @@ func (d *Deleter) Reserve(ctx context.Context, serverID string) (release func(),
 }
 
 // Delete is Client.Delete for a caller that has reserved a slot.
-func (d *Deleter) Delete(ctx context.Context, server directory.Server, deletion Deletion) (Deleted, error) {
+func (d *Deleter) Delete(ctx context.Context, server directory.Server, deletion plan.Deletion) (Deleted, error) {
 	return d.sender.Delete(ctx, server, deletion)
 }

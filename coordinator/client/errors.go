@@ -11,24 +11,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
-// Failure classifies a failed request to an MP server.
-type Failure = plan.Failure
-
-const (
-	// Unreachable means that the request was not sent.
-	Unreachable = plan.Unreachable
-	// NoAnswer means that no response arrived. The server may have executed the request, or may still do so.
-	NoAnswer = plan.NoAnswer
-	// Refused means that the server responded that it did not execute the request, or only part of it.
-	Refused = plan.Refused
-	// BadAnswer means that the response was invalid.
-	BadAnswer = plan.BadAnswer
-)
-
 // Error is a failed request to an MP server.
 type Error struct {
 	// Failure tells whether the server may have executed the request.
-	Failure
+	plan.Failure
 	Why string // the error message
 }
 
@@ -36,14 +22,14 @@ type Error struct {
 func (e *Error) Error() string { return e.Why }
 
 // errorf returns an *Error of the given class with a message formatted as by fmt.Sprintf.
-func errorf(failure Failure, format string, args ...any) *Error {
+func errorf(failure plan.Failure, format string, args ...any) *Error {
 	return &Error{Failure: failure, Why: fmt.Sprintf(format, args...)}
 }
 
 // Refuses reports whether err is a server's rejection of a request, and its message contains substring.
 func Refuses(err error, substring string) bool {
 	requestErr, ok := errors.AsType[*Error](err)
-	return ok && requestErr.Failure == Refused && strings.Contains(requestErr.Why, substring)
+	return ok && requestErr.Failure == plan.Refused && strings.Contains(requestErr.Why, substring)
 }
 
 // transportError converts the error of a request that got no complete response into an *Error. A failure to connect
@@ -55,11 +41,11 @@ func transportError(ctx context.Context, err error) error {
 	opErr, isOpErr := errors.AsType[*net.OpError](err)
 	switch {
 	case isOpErr && opErr.Op == "dial":
-		return errorf(Unreachable, "no connection, so nothing was sent: %v", err)
+		return errorf(plan.Unreachable, "no connection, so nothing was sent: %v", err)
 	case errors.Is(ctx.Err(), context.Canceled):
-		return errorf(NoAnswer, "the request was cancelled before the response; the server may still execute it")
+		return errorf(plan.NoAnswer, "the request was cancelled before the response; the server may still execute it")
 	case errors.Is(err, context.DeadlineExceeded):
-		return errorf(NoAnswer, "the request timed out; the server may still execute it")
+		return errorf(plan.NoAnswer, "the request timed out; the server may still execute it")
 	}
-	return errorf(NoAnswer, "no response: %v; the server may have executed the request", err)
+	return errorf(plan.NoAnswer, "no response: %v; the server may have executed the request", err)
 }

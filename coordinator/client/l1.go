@@ -18,26 +18,24 @@ const (
 	maxReadTTL = 24 * time.Hour
 )
 
-// L1Census holds the key counts and eviction settings of a server's L1.
-type L1Census = plan.L1Census
-
 // CountL1 requests a server's GET /status and returns the key counts of its L1. It fails with BadAnswer unless the
 // server reports exactly one L1 manager with a valid object count.
-func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census, error) {
+func (c *Client) CountL1(ctx context.Context, server directory.Server) (plan.L1Census, error) {
 	status, err := c.validStatus(ctx, server)
 	if err != nil {
-		return L1Census{}, err
+		return plan.L1Census{}, err
 	}
 	if len(status.l1s) != 1 {
-		return L1Census{}, errorf(BadAnswer, "the server's status lists %d L1 managers, want 1", len(status.l1s))
+		return plan.L1Census{},
+			errorf(plan.BadAnswer, "the server's status lists %d L1 managers, want 1", len(status.l1s))
 	}
 	l1 := status.l1s[0]
 	const maxKeys = 1 << 40
 	if l1.Objects == nil || l1.Staging < 0 || *l1.Objects < l1.Staging || *l1.Objects > maxKeys {
-		return L1Census{}, errorf(BadAnswer, "the server's status has no valid count of L1 objects")
+		return plan.L1Census{}, errorf(plan.BadAnswer, "the server's status has no valid count of L1 objects")
 	}
 
-	census := L1Census{
+	census := plan.L1Census{
 		ResidentKeys: *l1.Objects - l1.Staging,
 		LockedKeys:   min(max(l1.ReadLocked, 0), *l1.Objects),
 		LockTTL:      defaultReadTTL,
@@ -58,7 +56,7 @@ func (s *evictionStatus) isLRU() bool { return s.Policy == "" || s.Policy == "LR
 
 // ProbeL1 prefetches a prompt and reports whether the server then had all of its keys in L1. Like any
 // prefetch, it marks the keys as recently used and loads missing ones from L2 or a peer.
-func (c *Client) ProbeL1(ctx context.Context, server directory.Server, p Prompt) (foundAll bool, err error) {
+func (c *Client) ProbeL1(ctx context.Context, server directory.Server, p plan.Prompt) (foundAll bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
 	defer cancel()
 	submitted, err := c.Prefetch(ctx, server, p)

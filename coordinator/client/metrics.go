@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
 // A server's metrics grow by 1 to 2 KB for each cache salt that it has seen, so they are read as a stream.
@@ -33,13 +34,14 @@ func (c *Client) Metrics(ctx context.Context, server directory.Server, visit fun
 	}
 	switch {
 	case err != nil:
-		return time.Time{}, errorf(Unreachable, "%v", err)
+		return time.Time{}, errorf(plan.Unreachable, "%v", err)
 	case resp.rejectsKey():
-		return time.Time{}, errorf(Refused, "the server rejects the API key")
+		return time.Time{}, errorf(plan.Refused, "the server rejects the API key")
 	case resp.status == http.StatusUnauthorized || resp.status == http.StatusForbidden:
-		return time.Time{}, errorf(Refused, "%s", proxyFailure(resp.status).PortError)
+		return time.Time{}, errorf(plan.Refused, "%s", proxyFailure(resp.status).PortError)
 	case resp.status != http.StatusOK:
-		return time.Time{}, errorf(Refused, "GET /metrics returned %d %s", resp.status, http.StatusText(resp.status))
+		return time.Time{},
+			errorf(plan.Refused, "GET /metrics returned %d %s", resp.status, http.StatusText(resp.status))
 	}
 	return resp.serverTime(), invalid
 }
@@ -52,12 +54,12 @@ func visitLines(body io.Reader, visit func([]byte) error) (invalid, readErr erro
 	for invalid == nil && lines.Scan() {
 		size += len(lines.Bytes()) + 1
 		if size > maxMetricsBytes {
-			return errorf(BadAnswer, "/metrics exceeds the limit of %d bytes", maxMetricsBytes), nil
+			return errorf(plan.BadAnswer, "/metrics exceeds the limit of %d bytes", maxMetricsBytes), nil
 		}
 		invalid = visit(lines.Bytes())
 	}
 	if errors.Is(lines.Err(), bufio.ErrTooLong) {
-		return errorf(BadAnswer, "a line of /metrics exceeds the limit of %d bytes", maxMetricsLineBytes), nil
+		return errorf(plan.BadAnswer, "a line of /metrics exceeds the limit of %d bytes", maxMetricsLineBytes), nil
 	}
 	return invalid, lines.Err()
 }

@@ -3,6 +3,8 @@ package client
 import (
 	"errors"
 	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
 const (
@@ -26,9 +28,9 @@ type Pacer struct {
 func (p *Pacer) Pause(took time.Duration, err error) time.Duration {
 	requestErr, failed := errors.AsType[*Error](err)
 	switch {
-	case failed && requestErr.Failure == Unreachable:
+	case failed && requestErr.Failure == plan.Unreachable:
 		return 0 // The request has cost the server nothing.
-	case failed && requestErr.Failure == NoAnswer && took >= minTimeout:
+	case failed && requestErr.Failure == plan.NoAnswer && took >= minTimeout:
 		// The server may still be working on the request, and nobody knows for how long.
 		p.timeouts = min(p.timeouts+1, 10)
 		p.previous = took

@@ -3,6 +3,8 @@ package client
 import (
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
 func TestPacer(t *testing.T) {
@@ -12,7 +14,7 @@ func TestPacer(t *testing.T) {
 		err   error
 		pause time.Duration
 	}
-	noAnswer, unreachable := errorf(NoAnswer, "timed out"), errorf(Unreachable, "no connection")
+	noAnswer, unreachable := errorf(plan.NoAnswer, "timed out"), errorf(plan.Unreachable, "no connection")
 	// After a response, the pause is 60 times the shorter of the last two response times.
 	for name, requests := range map[string][]request{
 		"a slow server": {
@@ -30,7 +32,7 @@ func TestPacer(t *testing.T) {
 			{took: s, pause: 60 * time.Nanosecond}, // The previous response counts as 1 ns.
 			{took: 2 * s, pause: 60 * s},
 		},
-		"a slow error response": {{took: 2 * s, err: errorf(BadAnswer, "too large"), pause: 120 * s}},
+		"a slow error response": {{took: 2 * s, err: errorf(plan.BadAnswer, "too large"), pause: 120 * s}},
 		"no connection": {
 			{took: 4 * s, err: unreachable, pause: 0},
 			{took: 4 * s, err: unreachable, pause: 0},

@@ -19,6 +19,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/p2p"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -287,7 +288,7 @@ func TestClient_GatewayErrorLeavesTheOutcomeUnknown(t *testing.T) {
 		f.setResponder(fixedResponse(504, "upstream request timeout"))
 		client := New("", f)
 		_, err := client.roundTrip(t.Context(), server, http.MethodPost, "/cache/prefetches", nil, nil)
-		if e, ok := errors.AsType[*Error](err); !ok || e.Failure != NoAnswer {
+		if e, ok := errors.AsType[*Error](err); !ok || e.Failure != plan.NoAnswer {
 			t.Errorf("got %v, want an error without an answer", err)
 		}
 	})

@@ -17,9 +17,6 @@ import (
 // MaxDelete is the number of keys that an MP server accepts in one delete request.
 const MaxDelete = 10_000
 
-// Deletion is a delete request for one server.
-type Deletion = plan.Deletion
-
 // Deleted is the result of a delete request.
 type Deleted struct {
 	// Deleted is the number of deleted keys. In L2, a key counts even if the server did not have it.
@@ -41,7 +38,7 @@ type objectKey struct {
 
 // Delete deletes keys on one server. After an *Error, some of the keys may have been deleted.
 // A Commander must use its gate instead.
-func (c *Client) Delete(ctx context.Context, server directory.Server, d Deletion) (Deleted, error) {
+func (c *Client) Delete(ctx context.Context, server directory.Server, d plan.Deletion) (Deleted, error) {
 	request := struct {
 		Keys    []objectKey `json:"keys"`
 		Tier    string      `json:"tier,omitempty"`
@@ -65,11 +62,11 @@ func (c *Client) Delete(ctx context.Context, server directory.Server, d Deletion
 		return Deleted{}, err
 	}
 	if body.Deleted == nil {
-		return Deleted{}, errorf(BadAnswer, "the response has no count of deleted keys: %s", resp.detail())
+		return Deleted{}, errorf(plan.BadAnswer, "the response has no count of deleted keys: %s", resp.detail())
 	}
 	result := Deleted{Deleted: *body.Deleted, Skipped: body.Skipped}
 	if body.OK != nil && !*body.OK {
-		return result, errorf(Refused, "the server deleted %d keys and then failed: %s",
+		return result, errorf(plan.Refused, "the server deleted %d keys and then failed: %s",
 			result.Deleted, cmp.Or(body.Error, "no reason given"))
 	}
 	return result, nil
@@ -121,7 +118,7 @@ func (c *Client) List(ctx context.Context, server directory.Server, adapter, tok
 		k.Model, k.Tags = chunks.FromServer(k.Model, k.Tags)
 		hash, err := hex.DecodeString(k.Hash)
 		if err != nil {
-			return Page{}, errorf(BadAnswer, "the listing contains the invalid chunk hash %.80q", k.Hash)
+			return Page{}, errorf(plan.BadAnswer, "the listing contains the invalid chunk hash %.80q", k.Hash)
 		}
 		page.Entries[i] = Object{
 			Key:  chunks.Key{Hash: hash, Model: k.Model, Salt: k.Salt, Tags: k.Tags, Rank: k.Rank, Group: k.Group},
@@ -148,9 +145,6 @@ func (c *Client) Adapters(ctx context.Context, server directory.Server) (types [
 	return types, nil
 }
 
-// Prompt is a token sequence with the fields that determine its keys.
-type Prompt = plan.Prompt
-
 // Submitted is a server's response to a prefetch request.
 type Submitted struct {
 	// ID identifies the prefetch for Client.Prefetched. It is empty if there was nothing to load.
@@ -161,7 +155,7 @@ type Submitted struct {
 }
 
 // Prefetch makes a server load a prompt's chunks into L1. The server loads them in the background.
-func (c *Client) Prefetch(ctx context.Context, server directory.Server, p Prompt) (Submitted, error) {
+func (c *Client) Prefetch(ctx context.Context, server directory.Server, p plan.Prompt) (Submitted, error) {
 	if p.Tokens == nil {
 		p.Tokens = []int64{} // The server rejects null.
 	}

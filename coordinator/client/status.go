@@ -46,7 +46,7 @@ func (c *Client) sampleStatus(ctx context.Context, server directory.Server) samp
 		return decodeStatus(resp), nil
 	})
 	if sample.Err != nil && !errors.As(sample.Err, new(*Error)) {
-		sample.Err = errorf(Unreachable, "request not sent: %v", sample.Err)
+		sample.Err = errorf(plan.Unreachable, "request not sent: %v", sample.Err)
 	}
 	return sample
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
@@ -55,7 +56,7 @@ func New(o Options) (*Feed, error) {
 		prompts:      prompts.New(o.Directory, cmp.Or(o.HashAlgorithm, tokens.Blake3), o.ChunkSize),
 		learnEnabled: o.TextMemory > 0,
 	}
-	hasher, err := f.prompts.For(tokens.DefaultChunkSize) // Hasher.Next accepts chunks of any size
+	hasher, err := f.prompts.For(lmcache.DefaultChunkSize) // Hasher.Next accepts chunks of any size
 	if err != nil {
 		return f, err
 	}

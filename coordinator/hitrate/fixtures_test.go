@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	figures "github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
@@ -155,7 +156,7 @@ func (f *fixture) scrape(ctx context.Context, server directory.Server, visit fun
 		return time.Time{}, errors.New("no longer registered")
 	}
 	if renderTime > 0 && !backoff.Sleep(ctx, renderTime) {
-		return time.Time{}, &client.Error{Failure: client.NoAnswer, Why: "timed out"}
+		return time.Time{}, &client.Error{Failure: plan.NoAnswer, Why: "timed out"}
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()

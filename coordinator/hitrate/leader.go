@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
@@ -72,7 +72,7 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 	next := previous.next()
 	next.Term = l.term
 	next.Coverage.Off = l.opts.Scrape == nil
-	chunkSize := cmp.Or(fleet.ChunkSize, tokens.DefaultChunkSize) // Servers before LMCache 0.5.7 do not report it.
+	chunkSize := cmp.Or(fleet.ChunkSize, lmcache.DefaultChunkSize) // Servers before LMCache 0.5.7 do not report it.
 	c := newConverter(l.opts.Directory.Chunks(), chunkSize)
 	registered := make(map[string]bool, len(fleet.Servers))
 	for _, server := range fleet.Servers {

@@ -27,7 +27,7 @@ const (
 )
 
 // Move is the progress report of a move, which transfers a prompt's chunks from a source MP server to a target.
-// It is public API as servers.Moved, so its fields are fixed.
+// It is public API as jobview.Move, so its fields are fixed.
 type Move struct {
 	// Phase is PhaseLoad or PhaseDelete.
 	Phase string `json:"phase"`
@@ -49,7 +49,7 @@ type Move struct {
 	Unconfirmed int64 `json:"unconfirmed,omitempty"`
 }
 
-// Copy is the progress report of a drain or warm-up. It is public API as servers.Copied, so its fields must stay.
+// Copy is the progress report of a drain or warm-up. It is public API as jobview.Copy, so its fields must stay.
 type Copy struct {
 	// Copied is the number of bytes that target servers have loaded and reported. It never decreases.
 	Copied int64 `json:"copied_bytes"`

@@ -148,8 +148,9 @@ type partition struct {
 	lost   int64  // number of records that Kafka deleted before they were consumed
 }
 
-// leaderLog adapts Log to outbox.Log without forwarding to the leader, so a deposed leader's entries are rejected.
-type leaderLog struct{ Log }
+// leaderLog adapts Log to cluster.Submitter without forwarding to the leader, so a deposed leader's entries are
+// rejected.
+type leaderLog struct{ cluster.Log }
 
 func (l leaderLog) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	return l.Propose(ctx, entry)

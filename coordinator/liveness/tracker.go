@@ -36,16 +36,10 @@ const (
 // reportInterval is the time between two heartbeat reports, and the length of a tick.
 const reportInterval = time.Second
 
-// Log appends entries to the replicated log on the leader. *cluster.Node implements it.
-type Log = cluster.Log
-
-// Leader gives access to the cluster's leader. *cluster.Node implements it.
-type Leader = leaderrpc.Leader
-
 // Options configure a Tracker. Log, Leader and Directory are required.
 type Options struct {
-	Log       Log
-	Leader    Leader
+	Log       cluster.Log
+	Leader    leaderrpc.Leader
 	Directory *directory.Directory
 	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
 	Clock *clustertime.Clock

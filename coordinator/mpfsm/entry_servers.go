@@ -10,9 +10,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// MaxMetadata limits the total size of the names and values in a server's metadata, in bytes.
-const MaxMetadata = directory.MaxMetadata
-
 // Limits of one entry from EncodeExpire.
 const (
 	MaxSilent = 256 // unregistered servers that stopped sending events
@@ -69,13 +66,14 @@ func metadataFields(f *codec.Fields, values *map[string]string) {
 	totalBytes := 0
 	codec.List(f, "metadata", 2, &names, func(name *string) {
 		value := (*values)[*name]
-		f.String("name of metadata", MaxMetadata, name)
-		f.String("metadata", MaxMetadata, &value)
+		f.String("name of metadata", directory.MaxMetadata, name)
+		f.String("metadata", directory.MaxMetadata, &value)
 		if f.In == nil {
 			return
 		}
 		totalBytes += len(*name) + len(value)
-		f.Require(totalBytes <= MaxMetadata, "%d bytes of metadata, limit %d", totalBytes, MaxMetadata)
+		f.Require(totalBytes <= directory.MaxMetadata, "%d bytes of metadata, limit %d", totalBytes,
+			directory.MaxMetadata)
 		f.Require(*values == nil || *name > previousName, "metadata %q after %q", *name, previousName)
 		if *values == nil {
 			*values = map[string]string{}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
@@ -38,7 +39,7 @@ func BenchmarkIngestWithTokenIDs(b *testing.B) {
 		bodies[seq] = append(body[:len(body)-1], "]}]}"...)
 	}
 	d := &directory.Directory{}
-	d.OpenPrefixStore(directory.PrefixStoreOptions{Path: filepath.Join(b.TempDir(), "prefixes"), Hash: hasher.Next})
+	d.OpenPrefixStore(prefixstore.Options{Path: filepath.Join(b.TempDir(), "prefixes"), Hash: hasher.Next})
 	defer d.Prefixes().Close()
 	o := New(Options{Log: memlog.New(mpfsm.Plane{Directory: d}), Directory: d, TokenMemory: 64 << 20})
 	ctx, stop := context.WithCancel(b.Context())

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // Finder hashes prompts and looks up their chunks in a directory. It is safe for concurrent use.
@@ -30,7 +31,7 @@ type Finder struct {
 // applies until the fleet's chunk size is known; 0 selects LMCache's default.
 func New(d Directory, algorithm string, defaultChunkSize int) *Finder {
 	return &Finder{Sized: tokens.NewSized(algorithm), directory: d,
-		defaultChunkSize: cmp.Or(defaultChunkSize, tokens.DefaultChunkSize)}
+		defaultChunkSize: cmp.Or(defaultChunkSize, lmcache.DefaultChunkSize)}
 }
 
 // ChunkSize returns the fleet's chunk size, or the Finder's default if the fleet's chunk size is not known yet.

@@ -10,7 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -135,8 +135,8 @@ type serverClock struct {
 	skew time.Duration
 }
 
-func (s serverClock) CountL1(context.Context, directory.Server) (servers.L1Census, error) {
-	return servers.L1Census{ServerTime: time.Now().Add(s.skew)}, nil
+func (s serverClock) CountL1(context.Context, directory.Server) (plan.L1Census, error) {
+	return plan.L1Census{ServerTime: time.Now().Add(s.skew)}, nil
 }
 
 func TestAdoption_ReportsThatAreOldByTheServersClockDoNotTakeTheStream(t *testing.T) {

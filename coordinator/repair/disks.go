@@ -5,8 +5,8 @@ import (
 	"maps"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/disks"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
@@ -38,14 +38,14 @@ func (h *Healer) trackDisks(ctx context.Context) {
 
 // locateAdapters returns the location of each of a server's L2 adapters, by type. It is empty if the adapter has none.
 func (h *Healer) locateAdapters(ctx context.Context, server directory.Server) (map[string][]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	ctx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
 	reported, err := h.opts.Servers.DiskPaths(ctx, server)
 	if err != nil {
 		return nil, err
 	}
 	types, err := h.opts.Servers.Adapters(ctx, server)
-	if err != nil && !servers.Refuses(err, "") { // Older servers do not have this endpoint.
+	if err != nil && !client.Refuses(err, "") { // Older servers do not have this endpoint.
 		return nil, err
 	}
 	locations := map[string][]string{}

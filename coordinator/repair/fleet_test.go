@@ -12,10 +12,10 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/repair"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/simulation"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
@@ -37,8 +37,8 @@ type fleet struct {
 	// The hooks may be nil, and run on the Healer's goroutines. onRequest can make a request to a server fail, onPage
 	// can damage a page of a listing, and onPropose replaces a proposal.
 	onRequest func(ctx context.Context, server string) error
-	onPage    func(*servers.Page)
-	onPropose func(ctx context.Context, log repair.Log, entry []byte) (cluster.Applied, error)
+	onPage    func(*client.Page)
+	onPropose func(ctx context.Context, log cluster.Log, entry []byte) (cluster.Applied, error)
 	// model is the model of the next server. The default is "m".
 	model string
 	// hidesLocations makes every request for a server's locations fail.
@@ -145,7 +145,7 @@ func (s server) nextRegistration() []byte {
 }
 
 type faultyLog struct {
-	repair.Log
+	cluster.Log
 	f *fleet
 }
 
@@ -188,9 +188,9 @@ func (s faultyServers) DiskPaths(ctx context.Context, of directory.Server) (map[
 }
 
 func (s faultyServers) List(ctx context.Context, from directory.Server, adapter, token string,
-	size int) (servers.Page, error) {
+	size int) (client.Page, error) {
 	if err := s.admit(ctx, from); err != nil {
-		return servers.Page{}, err
+		return client.Page{}, err
 	}
 	s.f.pages[from.ID]++
 	page, err := s.Servers.List(ctx, from, adapter, token, min(size, pageKeys))

@@ -9,11 +9,11 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cluster/clustertime"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/loopstats"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/repair/l1repair"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/spelling"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
@@ -22,10 +22,7 @@ import (
 // proposeTimeout limits the wait for one log entry to be committed and applied.
 const proposeTimeout = 30 * time.Second
 
-// Log commits entries to the Raft log while this replica is the leader. *cluster.Node implements it.
-type Log = cluster.Log
-
-// Servers lists the L2 pools of MP servers. *servers.Client implements it.
+// Servers lists the L2 pools of MP servers. *client.Client implements it.
 type Servers interface {
 	// Adapters returns the type, such as "fs" or "s3", of each of a server's L2 adapters.
 	Adapters(ctx context.Context, of directory.Server) (types []string, err error)
@@ -33,22 +30,22 @@ type Servers interface {
 	DiskPaths(ctx context.Context, of directory.Server) (map[string][]string, error)
 	// List returns at most size keys from a server's first adapter of a type. token is the Next token of the previous
 	// page, or empty for the first.
-	List(ctx context.Context, from directory.Server, adapter, token string, size int) (servers.Page, error)
+	List(ctx context.Context, from directory.Server, adapter, token string, size int) (client.Page, error)
 }
 
-// L1Servers inspects the L1 of MP servers. *servers.Client implements it.
+// L1Servers inspects the L1 of MP servers. *client.Client implements it.
 type L1Servers interface {
 	// CountL1 returns the key counts from a server's GET /status.
-	CountL1(ctx context.Context, server directory.Server) (servers.L1Census, error)
+	CountL1(ctx context.Context, server directory.Server) (plan.L1Census, error)
 	// ReadL1Counters returns the counters of a server's L1, in total and for one tenant.
 	ReadL1Counters(ctx context.Context, server directory.Server, salt string) (plan.L1Counters, error)
 	// ProbeL1 prefetches a prompt, and reports whether the server then had all of its keys in L1.
-	ProbeL1(ctx context.Context, server directory.Server, p servers.Prompt) (foundAll bool, err error)
+	ProbeL1(ctx context.Context, server directory.Server, p plan.Prompt) (foundAll bool, err error)
 }
 
 // Options configure a Healer. Log, Servers and Directory are required.
 type Options struct {
-	Log       Log
+	Log       cluster.Log
 	Servers   Servers
 	Directory *directory.Directory
 	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.

@@ -9,9 +9,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
@@ -61,12 +62,12 @@ func (emptyStores) DiskPaths(context.Context, directory.Server) (map[string][]st
 	return nil, errors.New("not supported")
 }
 
-func (emptyStores) List(_ context.Context, _ directory.Server, adapter, _ string, _ int) (servers.Page, error) {
+func (emptyStores) List(_ context.Context, _ directory.Server, adapter, _ string, _ int) (client.Page, error) {
 	time.Sleep(200 * time.Millisecond)
 	if adapter != "s3" {
-		return servers.Page{}, &servers.Error{Failure: servers.Refused, Why: "does not support listing"}
+		return client.Page{}, &client.Error{Failure: plan.Refused, Why: "does not support listing"}
 	}
-	return servers.Page{Adapter: adapter}, nil
+	return client.Page{Adapter: adapter}, nil
 }
 
 // In a fleet with private disks, unreachable servers do not delay the repair of the others, and the cost is not
@@ -118,9 +119,9 @@ func (hangingServers) Adapters(ctx context.Context, of directory.Server) ([]stri
 	return nil, ctx.Err()
 }
 
-func (hangingServers) List(ctx context.Context, _ directory.Server, _, _ string, _ int) (servers.Page, error) {
+func (hangingServers) List(ctx context.Context, _ directory.Server, _, _ string, _ int) (client.Page, error) {
 	<-ctx.Done()
-	return servers.Page{}, ctx.Err()
+	return client.Page{}, ctx.Err()
 }
 
 // The Healer sets a deadline on each request itself, and does not rely on the implementation of Servers for that.
@@ -132,8 +133,8 @@ func TestHealer_Deadlines(t *testing.T) {
 			from := directory.Server{Registration: directory.Registration{ID: id}}
 			began := time.Now()
 			err := New(Options{Servers: hangingServers{}}).repairPool(ctx, directory.Repair{}, from)
-			if took := time.Since(began); err == nil || took != servers.DefaultDeadline {
-				t.Errorf("%s: got %v after %v, want an error after %v", id, err, took, servers.DefaultDeadline)
+			if took := time.Since(began); err == nil || took != client.DefaultDeadline {
+				t.Errorf("%s: got %v after %v, want an error after %v", id, err, took, client.DefaultDeadline)
 			}
 		}
 	})

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/repair/l1repair"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
 // repairL1 runs the planner of the L1 repairs until ctx ends.
@@ -43,9 +43,9 @@ func (h *Healer) repairL1(ctx context.Context, inbox *l1repair.Inbox) {
 	})
 }
 
-// planError converts an error that wraps a *servers.Error into a *plan.Error, and returns other errors unchanged.
+// planError converts an error that wraps a *client.Error into a *plan.Error, and returns other errors unchanged.
 func planError(err error) error {
-	if requestErr, ok := errors.AsType[*servers.Error](err); ok {
+	if requestErr, ok := errors.AsType[*client.Error](err); ok {
 		return &plan.Error{Failure: requestErr.Failure, Message: err.Error()}
 	}
 	return err

@@ -14,10 +14,11 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/registry"
@@ -61,7 +62,7 @@ func withSimRig(t *testing.T, configure func(*simserver.Options, *Options), test
 	synctest.Test(t, func(t *testing.T) {
 		r := &simRig{t: t, dir: &directory.Directory{}, nextPrompt: 1000}
 		r.log = memlog.New(mpfsm.Plane{Directory: r.dir})
-		client := servers.NewClient("", r)
+		client := client.New("", r)
 		healerOptions := Options{Log: r.log, Directory: r.dir, Servers: client, L1Servers: client}
 		serverOptions := simserver.Options{
 			ID: simID, Coordinators: []string{"http://coordinator"}, MemoryOnly: true, Ranks: 2,
@@ -230,7 +231,7 @@ func (r *simRig) differences() (missing, stale int) {
 		ranks[simserver.ChunkID{Model: key.Model, Hash: string(key.Hash)}]++
 	})
 	contents := r.server.Contents()
-	maps.DeleteFunc(contents, func(_ simserver.ChunkID, at simserver.Residency) bool { return !at.L1 && !at.Temporary })
+	maps.DeleteFunc(contents, func(_ simserver.ChunkID, at mpmodel.Residency) bool { return !at.L1 && !at.Temporary })
 	for chunk := range contents {
 		if ranks[chunk] != 2 {
 			missing++

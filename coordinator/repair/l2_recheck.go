@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2type"
 	"github.com/kvctrl/kvctrl/coordinator/storage/pools"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -62,7 +62,7 @@ func (h *Healer) lacksKeys(ctx context.Context, pool directory.Pool) bool {
 	if err != nil {
 		return false // The next sample tries again.
 	}
-	isExplained := func(object servers.Object) bool {
+	isExplained := func(object client.Object) bool {
 		if !d.Layout().HasServed(object.Model) {
 			return true // The object belongs to another fleet.
 		}

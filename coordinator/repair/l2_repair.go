@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/keybatch"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/storage/spelling"
 	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
@@ -163,10 +163,10 @@ func (r *poolRepair) adapterType() string { return topology.Type(r.pool.Backend)
 
 // isListable reports whether the lister can enumerate all keys of the pool.
 func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
-	requestCtx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	requestCtx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
 	types, err := r.healer.opts.Servers.Adapters(requestCtx, r.lister)
-	if err != nil && !servers.Refuses(err, "") { // Older servers do not have this endpoint.
+	if err != nil && !client.Refuses(err, "") { // Older servers do not have this endpoint.
 		return false, fmt.Errorf("cannot get the L2 adapters of MP server %q: %w", r.lister.ID, err)
 	}
 	isOtherType := func(adapterType string) bool { return adapterType != r.adapterType() }
@@ -175,15 +175,15 @@ func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	_, err = r.listPage(ctx, "", 1) // This fails if the server no longer has the adapter.
-	if servers.Refuses(err, "does not support listing") {
+	if client.Refuses(err, "does not support listing") {
 		return false, nil
 	}
 	return true, err
 }
 
 // listPage requests and validates one page of the pool's keys, and returns them with the fleet's names of their models.
-func (r *poolRepair) listPage(ctx context.Context, token string, size int) (servers.Page, error) {
-	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+func (r *poolRepair) listPage(ctx context.Context, token string, size int) (client.Page, error) {
+	ctx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
 	p, err := r.healer.opts.Servers.List(ctx, r.lister, r.adapterType(), token, size)
 	switch {
@@ -209,7 +209,7 @@ func (r *poolRepair) listPage(ctx context.Context, token string, size int) (serv
 }
 
 // isValidObject reports whether a listed object fits the limits of the index.
-func isValidObject(o servers.Object) bool {
+func isValidObject(o client.Object) bool {
 	hashFits := len(o.Hash) >= 1 && len(o.Hash) <= chunks.MaxHash
 	namesFit := len(o.Model) <= codec.MaxName && len(o.Salt) <= codec.MaxName
 	return hashFits && namesFit && min(o.Size, o.Rank, o.Group) >= 0 && o.Tags.Valid()
@@ -339,7 +339,7 @@ func (r *poolRepair) addListedKeys(ctx context.Context) error {
 }
 
 // addPage records the keys of one page, and queues those that the index lacks.
-func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
+func (r *poolRepair) addPage(ctx context.Context, page client.Page) error {
 	table := r.dir.Chunks()
 	var indexed chunks.Entry
 	for _, object := range page.Entries {

@@ -12,10 +12,10 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/repair"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
@@ -40,15 +40,15 @@ func injectFaults(f *fleet, seed uint64) {
 		}
 		return nil
 	}
-	f.onPage = func(page *servers.Page) {
+	f.onPage = func(page *client.Page) {
 		switch draw(24) {
 		case 0:
-			*page = servers.Page{}
+			*page = client.Page{}
 		case 1:
-			page.Entries = []servers.Object{{}}
+			page.Entries = []client.Object{{}}
 		}
 	}
-	f.onPropose = func(ctx context.Context, log repair.Log, entry []byte) (cluster.Applied, error) {
+	f.onPropose = func(ctx context.Context, log cluster.Log, entry []byte) (cluster.Applied, error) {
 		switch draw(40) {
 		case 0:
 			return cluster.Applied{}, cluster.ErrUnknownOutcome
@@ -332,7 +332,7 @@ func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
 func TestHealer_RemovesNothingOnListingOfFormerRegistration(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		s, barriers := f.addStaleBucket(), 0
-		f.onPropose = func(ctx context.Context, log repair.Log, entry []byte) (cluster.Applied, error) {
+		f.onPropose = func(ctx context.Context, log cluster.Log, entry []byte) (cluster.Applied, error) {
 			if bytes.Equal(entry, mpfsm.EncodeBarrier()) {
 				barriers++
 				_, _ = log.Propose(ctx, s.nextRegistration())

@@ -6,11 +6,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 )
 
 // dropLeadingSlashes changes a page as MinIO does.
-func dropLeadingSlashes(page *servers.Page) {
+func dropLeadingSlashes(page *client.Page) {
 	for i, object := range page.Entries {
 		page.Entries[i].Model = strings.TrimLeft(object.Model, "/")
 	}

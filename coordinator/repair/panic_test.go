@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
@@ -19,7 +19,7 @@ type faultyL1Servers struct {
 	counts atomic.Int64
 }
 
-func (s *faultyL1Servers) CountL1(ctx context.Context, server directory.Server) (servers.L1Census, error) {
+func (s *faultyL1Servers) CountL1(ctx context.Context, server directory.Server) (plan.L1Census, error) {
 	if s.counts.Add(1) <= 2 {
 		panic("planted bug")
 	}

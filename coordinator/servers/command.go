@@ -72,7 +72,7 @@ type Request struct {
 	// Server is the ID of the MP server that executes the command.
 	Server string
 	// Prompt is the prompt whose chunks are deleted or prefetched.
-	Prompt Prompt
+	Prompt plan.Prompt
 	// Tier is the tier to delete from: "l1", "l2" or "all". A prefetch ignores it.
 	Tier string
 	// Force makes a delete include pinned and locked keys. A prefetch ignores it.
@@ -139,11 +139,11 @@ func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
 // accepted the request.
 //
 // Errors: *UnknownServerError, *DrainingError, and those of lifecycle.Runner.Do.
-func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) {
+func (c *Commander) Prefetch(ctx context.Context, r Request) (client.Submitted, error) {
 	prompt := client.Compact(r.Prompt)
 	unpolled := r.Unpolled
 	choose := r.ChooseSuffix
-	send := func(ctx context.Context, server directory.Server, _ *warnings) (Submitted, int64, error) {
+	send := func(ctx context.Context, server directory.Server, _ *warnings) (client.Submitted, int64, error) {
 		submitted, err := c.submitPrefetch(ctx, server, prompt, choose)
 		if unpolled {
 			client.Abandon(c.opts.Client, server.ID, submitted.ID)
@@ -156,14 +156,14 @@ func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) 
 // submitPrefetch sends a prefetch for an engine of the server. The latest probe can be a minute old, so if the server
 // has no such engine, submitPrefetch asks it for its engines and chooses once more.
 func (c *Commander) submitPrefetch(ctx context.Context, server directory.Server, prompt client.CompactPrompt,
-	choose func([]attached.Engine) chunks.Tags) (Submitted, error) {
+	choose func([]attached.Engine) chunks.Tags) (client.Submitted, error) {
 	if choose == nil {
 		return prompt.Prefetch(ctx, c.opts.Client, server)
 	}
 	engines, isProbed := c.opts.Directory.Attached().Of(server.ID)
 	tags := choose(engines)
 	submitted, err := prompt.WithTags(tags).Prefetch(ctx, c.opts.Client, server)
-	if isProbed && Refuses(err, plan.NoLayout) {
+	if isProbed && client.Refuses(err, plan.NoLayout) {
 		if current := choose(c.opts.Client.Engines(ctx, server)); current != tags {
 			return prompt.WithTags(current).Prefetch(ctx, c.opts.Client, server)
 		}
@@ -203,7 +203,7 @@ func runCommand[Result any](ctx context.Context, c *Commander, job lifecycle.Job
 		}
 		if err == nil {
 			c.hung.remove(serverID)
-		} else if plan.FailureOf(planError(err)) == NoAnswer {
+		} else if plan.FailureOf(planError(err)) == plan.NoAnswer {
 			c.hung.add(serverID)
 		}
 		return commandOutcome(serverID, action, asJSON(result), affected, err), nil

@@ -8,7 +8,9 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2adapter"
 	"github.com/kvctrl/kvctrl/coordinator/storage/pools"
 	"github.com/kvctrl/kvctrl/coordinator/storage/topology"
@@ -17,7 +19,7 @@ import (
 // writerTimeout returns the time per request that a delete allows the server that wrote a shared copy. It is short,
 // because that server is not the command's target, and may hang. A remote store can take a round trip for each key.
 func writerTimeout(keys int) time.Duration {
-	return min(5*time.Second+time.Duration(keys)*50*time.Millisecond, DefaultDeadline)
+	return min(5*time.Second+time.Duration(keys)*50*time.Millisecond, client.DefaultDeadline)
 }
 
 var errWriterHangs = errors.New("request not sent: an earlier one to this server timed out")
@@ -103,7 +105,7 @@ func isAnyListed(d *directory.Directory, r Request, keys []chunks.Key) bool {
 // totals. A copy in a shared pool is first deleted through the server that stored it. Afterwards it removes from the
 // directory the copies whose deletion no server will report.
 func (c *Commander) executeDelete(ctx context.Context, r Request, server directory.Server,
-	keys []chunks.Key, w *warnings) (Deleted, error) {
+	keys []chunks.Key, w *warnings) (client.Deleted, error) {
 	var copies l2Copies
 	if r.Tier != "l1" {
 		copies = findL2Copies(c.opts.Directory, r.Server, keys)
@@ -115,9 +117,9 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		}
 		return len(protected) > 0 && protected[key.Name()]
 	}
-	send := func(server directory.Server, d Deletion) (Deleted, error) {
+	send := func(server directory.Server, d plan.Deletion) (client.Deleted, error) {
 		if len(d.Keys) == 0 {
-			return Deleted{}, nil
+			return client.Deleted{}, nil
 		}
 		d.Force = &r.Force
 		d.Keys = slices.Clone(d.Keys)
@@ -125,7 +127,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		if server.ID != r.Server {
 			deleteOn = c.deleteOnWriter
 		}
-		return deleteOn(ctx, server, func() (Deletion, error) {
+		return deleteOn(ctx, server, func() (plan.Deletion, error) {
 			d.Keys = slices.DeleteFunc(d.Keys, isProtected)
 			return d, nil
 		})
@@ -140,7 +142,7 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 			continue
 		}
 		adapter := writer.Parameter(c.opts.Directory)
-		if _, err := send(other, Deletion{Keys: keys, Tier: "l2", Adapter: adapter}); err != nil {
+		if _, err := send(other, plan.Deletion{Keys: keys, Tier: "l2", Adapter: adapter}); err != nil {
 			c.opts.Logger.Warn("cannot delete chunks from shared L2 storage through the MP server that wrote them; "+
 				"that server may still consider the chunks stored",
 				"server", writer.Server, "backend", writer.Backend, "keys", len(keys), "error", err)
@@ -153,14 +155,14 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 	}
 
 	// A request reaches one L2 adapter, so each further adapter gets its own request.
-	deletions := []Deletion{{Keys: keys, Tier: r.Tier}}
+	deletions := []plan.Deletion{{Keys: keys, Tier: r.Tier}}
 	if adapters := c.opts.Directory.Adapters(r.Server); len(adapters) > 1 && r.Tier != "l1" {
 		deletions[0].Adapter = adapters[0]
 		for _, adapter := range adapters[1:] {
-			deletions = append(deletions, Deletion{Keys: copies.byBackend[adapter], Tier: "l2", Adapter: adapter})
+			deletions = append(deletions, plan.Deletion{Keys: copies.byBackend[adapter], Tier: "l2", Adapter: adapter})
 		}
 	}
-	var total Deleted
+	var total client.Deleted
 	for _, deletion := range deletions {
 		result, err := send(server, deletion)
 		total.Deleted += result.Deleted
@@ -183,22 +185,22 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 // deleteOnWriter is deleteGated for the server that wrote a shared copy. It skips a hung server, and limits each
 // request to writerTimeout. The wait for a request slot does not count, because that server may merely be busy.
 func (c *Commander) deleteOnWriter(ctx context.Context, writer directory.Server,
-	plan func() (Deletion, error)) (Deleted, error) {
+	choose func() (plan.Deletion, error)) (client.Deleted, error) {
 	if c.hung.contains(writer.ID) {
-		return Deleted{}, errWriterHangs
+		return client.Deleted{}, errWriterHangs
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	timeout := time.AfterFunc(DefaultDeadline, func() {
+	timeout := time.AfterFunc(client.DefaultDeadline, func() {
 		c.hung.add(writer.ID)
 		cancel()
 	})
 	defer timeout.Stop()
-	return c.deleteGated(ctx, writer, func() (Deletion, error) {
+	return c.deleteGated(ctx, writer, func() (plan.Deletion, error) {
 		if c.hung.contains(writer.ID) {
-			return Deletion{}, errWriterHangs
+			return plan.Deletion{}, errWriterHangs
 		}
-		deletion, err := plan()
+		deletion, err := choose()
 		timeout.Reset(writerTimeout(len(deletion.Keys)))
 		return deletion, err
 	})

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 )
 
@@ -23,7 +24,7 @@ const maxGateAttempts = 10
 var (
 	// errGateClosed is wrapped by every error with which the gate itself withholds a request. Such an
 	// error says nothing about the health of the server.
-	errGateClosed = &Error{Failure: Unreachable, Why: "delete withheld"}
+	errGateClosed = &client.Error{Failure: plan.Unreachable, Why: "delete withheld"}
 
 	// errPaused means that this process was suspended, for example by a VM pause, after it had confirmed its
 	// leadership. Another replica may lead by now, so the delete was not sent.
@@ -67,29 +68,30 @@ func newGate(o Options, deleter *client.Deleter, now func() time.Time) *gate {
 // deleteGated deletes keys on a server through the gate. It is the only way for a Commander to send
 // a delete. See gate.delete.
 func (c *Commander) deleteGated(ctx context.Context, server directory.Server,
-	plan func() (Deletion, error)) (Deleted, error) {
-	return c.gate.delete(ctx, server, plan)
+	choose func() (plan.Deletion, error)) (client.Deleted, error) {
+	return c.gate.delete(ctx, server, choose)
 }
 
-// delete deletes the keys that plan returns, in requests of at most MaxDelete keys, and returns the
+// delete deletes the keys that choose returns, in requests of at most client.MaxDelete keys, and returns the
 // totals. ctx must end when this node loses its leadership.
 //
-// plan is called after each barrier and returns everything that may be deleted at that moment. It may
-// include keys that earlier requests of this call have deleted; those are not sent again. If plan
+// choose is called after each barrier and returns everything that may be deleted at that moment. It may
+// include keys that earlier requests of this call have deleted; those are not sent again. If choose
 // returns no keys or an error, nothing more is sent. Requests go to the address that the server is
 // registered with after the barrier.
 //
-// Errors: the error of plan, unchanged, or an error that wraps an *Error.
-func (g *gate) delete(ctx context.Context, server directory.Server, plan func() (Deletion, error)) (Deleted, error) {
-	var total Deleted
+// Errors: the error of choose, unchanged, or an error that wraps a *client.Error.
+func (g *gate) delete(ctx context.Context, server directory.Server,
+	choose func() (plan.Deletion, error)) (client.Deleted, error) {
+	var total client.Deleted
 	sent := map[chunks.Name]int{} // key -> number of times that it has been sent
 	l1Only := false               // true once the server has reported that it lacks the L2 adapter
 	for {
-		var batch Deletion
+		var batch plan.Deletion
 		var more bool
-		result, err := g.send(ctx, server.ID, func() (Deletion, error) {
+		result, err := g.send(ctx, server.ID, func() (plan.Deletion, error) {
 			var err error
-			batch, err = plan()
+			batch, err = choose()
 			batch.Keys, more = nextBatch(batch.Keys, sent)
 			if l1Only {
 				batch.Tier = "l1"
@@ -98,7 +100,7 @@ func (g *gate) delete(ctx context.Context, server directory.Server, plan func() 
 			return batch, err
 		})
 
-		if !l1Only && batch.Tier != "" && Refuses(err, "no L2 adapter") {
+		if !l1Only && batch.Tier != "" && client.Refuses(err, "no L2 adapter") {
 			if batch.Tier == "l2" {
 				return total, nil // A server without the adapter has nothing to delete in L2.
 			}
@@ -127,7 +129,7 @@ func (g *gate) delete(ctx context.Context, server directory.Server, plan func() 
 // often each key has been sent; that many occurrences of the key are skipped.
 func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key, more bool) {
 	if len(sent) == 0 {
-		return keys[:min(len(keys), MaxDelete)], len(keys) > MaxDelete
+		return keys[:min(len(keys), client.MaxDelete)], len(keys) > client.MaxDelete
 	}
 	skipped := make(map[chunks.Name]int, len(sent))
 	for _, key := range keys {
@@ -135,7 +137,7 @@ func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key,
 		switch {
 		case skipped[name] < sent[name]:
 			skipped[name]++
-		case len(batch) == MaxDelete:
+		case len(batch) == client.MaxDelete:
 			return batch, true
 		default:
 			batch = append(batch, key)
@@ -147,11 +149,12 @@ func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key,
 // send reserves a request slot and calls attempt, which sends at most one delete request with the keys that plan
 // returns. It repeats the attempt after a process pause, up to maxGateAttempts times. If the gate withholds the
 // request, the error wraps errGateClosed.
-func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion, error)) (Deleted, error) {
+func (g *gate) send(ctx context.Context, serverID string,
+	choose func() (plan.Deletion, error)) (client.Deleted, error) {
 	// Take the slot first. A wait for it after the barrier would let the proof and the plan go stale.
 	release, err := g.deleter.Reserve(ctx, serverID)
 	if err != nil {
-		return Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
+		return client.Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
 	}
 	defer release()
 
@@ -159,41 +162,42 @@ func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion,
 	defer pauses.Stop()
 	for range maxGateAttempts {
 		pauses.Reset()
-		result, err := g.attempt(ctx, serverID, plan, pauses)
+		result, err := g.attempt(ctx, serverID, choose, pauses)
 		if !errors.Is(err, errPaused) {
 			return result, err
 		}
 	}
-	return Deleted{}, fmt.Errorf("%w: %w, %d times in a row", errGateClosed, errPaused, maxGateAttempts)
+	return client.Deleted{}, fmt.Errorf("%w: %w, %d times in a row", errGateClosed, errPaused, maxGateAttempts)
 }
 
-// attempt confirms leadership with a barrier, calls plan, and sends the resulting delete to the server's current
-// address. It sends nothing if plan returns no keys. It returns errPaused, with nothing sent, if pauses detects a
+// attempt confirms leadership with a barrier, calls choose, and sends the resulting delete to the server's current
+// address. It sends nothing if choose returns no keys. It returns errPaused, with nothing sent, if pauses detects a
 // process pause before the request is written.
-func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deletion, error),
-	pauses *fence.PauseDetector) (Deleted, error) {
+func (g *gate) attempt(ctx context.Context, serverID string, choose func() (plan.Deletion, error),
+	pauses *fence.PauseDetector) (client.Deleted, error) {
 	err := g.barrier.Wait(ctx)
 	if err == nil {
 		err = ctx.Err()
 	}
 	if err != nil {
-		return Deleted{}, fmt.Errorf("%w: cannot confirm that this replica is the leader: %w", errGateClosed, err)
+		return client.Deleted{},
+			fmt.Errorf("%w: cannot confirm that this replica is the leader: %w", errGateClosed, err)
 	}
 	if checker := g.lastBarrier.Load().Checker; checker != nil {
 		if err := checker.CheckDeletes(); err != nil {
-			return Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
+			return client.Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
 		}
 	}
-	deletion, err := plan()
+	deletion, err := choose()
 	if err != nil || len(deletion.Keys) == 0 {
-		return Deleted{}, err
+		return client.Deleted{}, err
 	}
 	server, registered := g.servers.Server(serverID)
 	if !registered {
-		return Deleted{}, fmt.Errorf("%w: the server is no longer registered", errGateClosed)
+		return client.Deleted{}, fmt.Errorf("%w: the server is no longer registered", errGateClosed)
 	}
 	if pauses.Paused() {
-		return Deleted{}, errPaused
+		return client.Deleted{}, errPaused
 	}
 
 	// Connecting can take seconds, so check again when the connection is ready and nothing is written.
@@ -209,7 +213,7 @@ func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deleti
 	}})
 	result, err := g.deleter.Delete(ctx, server, deletion)
 	if aborted.Load() {
-		return Deleted{}, errPaused
+		return client.Deleted{}, errPaused
 	}
 	return result, err
 }

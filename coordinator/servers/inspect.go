@@ -3,6 +3,7 @@ package servers
 import (
 	"context"
 
+	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/storage/inspect"
 )
@@ -14,7 +15,7 @@ const listPageSize = 5000
 func (c *Commander) Inspector() *inspect.Inspector { return c.jobs.env.Inspector }
 
 func (c *Commander) performList(ctx context.Context, a *plan.List) {
-	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
+	ctx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
 	page, err := c.opts.Client.List(ctx, a.Server, a.Adapter, a.Token, listPageSize)
 	if err == nil && (page.Adapter != a.Adapter || a.Token != "" && page.Next == a.Token) {
@@ -29,7 +30,7 @@ func (c *Commander) performList(ctx context.Context, a *plan.List) {
 }
 
 func (c *Commander) performListAdapters(ctx context.Context, a *plan.ListAdapters) {
-	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
+	ctx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
 	types, err := c.opts.Client.Adapters(ctx, a.Server)
 	a.Types = types

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/client"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -19,7 +20,7 @@ import (
 // hangServer makes all requests to a server hang, and returns the number of requests to the others.
 func (f *jobFleet) hangServer(hung string) *atomic.Int64 {
 	others := new(atomic.Int64)
-	f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
+	f.setIntercept(func(server string, r *http.Request, _ *plan.Prompt) (*http.Response, error) {
 		if server == hung {
 			return hang(server, r)
 		}

@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
 var errDialRefused = &net.OpError{Op: "dial", Err: errors.New("connection refused")}
@@ -15,7 +17,7 @@ var errDialRefused = &net.OpError{Op: "dial", Err: errors.New("connection refuse
 // failRequests makes the first count requests with a method and a path fail. It returns the number of such requests.
 func (f *jobFleet) failRequests(method, path string, count int64, failure error) *atomic.Int64 {
 	var requests atomic.Int64
-	f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
+	f.setIntercept(func(_ string, r *http.Request, _ *plan.Prompt) (*http.Response, error) {
 		if r.Method == method && r.URL.Path == path && requests.Add(1) <= count {
 			return nil, failure
 		}

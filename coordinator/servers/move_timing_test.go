@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -54,7 +55,7 @@ func TestMove_DoesNotRelyOnServerWithDeleteInFlight(t *testing.T) {
 			withJobFleet(t, 2, nil, func(f *jobFleet) {
 				f.onServer(0).store(onePrompt(1))
 				sent := make(chan struct{})
-				f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
+				f.setIntercept(func(_ string, r *http.Request, _ *plan.Prompt) (*http.Response, error) {
 					if r.Method != http.MethodDelete {
 						return nil, nil
 					}

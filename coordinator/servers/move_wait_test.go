@@ -6,13 +6,14 @@ import (
 	"net/http"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
 func TestMove_WaitsWithoutEncodingItsPrompt(t *testing.T) {
 	withJobFleet(t, 2, nil, func(f *jobFleet) {
 		f.onServer(0).store(onePrompt(1))
-		f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
+		f.setIntercept(func(_ string, r *http.Request, _ *plan.Prompt) (*http.Response, error) {
 			if r.URL.Path == "/cache/prefetches" {
 				<-r.Context().Done()
 			}

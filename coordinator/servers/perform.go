@@ -57,9 +57,9 @@ func (c *Commander) perform(ctx context.Context, action plan.Action, step func(p
 	case *plan.Abandon:
 		client.Abandon(c.opts.Client, a.ServerID, a.ID)
 	case *plan.Delete:
-		result, err := c.gate.delete(ctx, a.Server, func() (Deletion, error) {
+		result, err := c.gate.delete(ctx, a.Server, func() (plan.Deletion, error) {
 			if !step(plan.Barrier{Delete: a}) {
-				return Deletion{}, context.Canceled
+				return plan.Deletion{}, context.Canceled
 			}
 			return a.Deletion, a.Veto
 		})
@@ -87,7 +87,7 @@ func (c *Commander) performPropose(ctx context.Context, a *plan.Propose) {
 
 // planError converts an error that wraps an *Error into a *plan.Error, and returns other errors unchanged.
 func planError(err error) error {
-	requestErr, ok := errors.AsType[*Error](err)
+	requestErr, ok := errors.AsType[*client.Error](err)
 	if !ok {
 		return err
 	}

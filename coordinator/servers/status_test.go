@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/client"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 )
 
 func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {
@@ -14,7 +15,7 @@ func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {
 		f.onServer(0).store(promptRange(1, 16))
 		f.onServer(2).store(promptRange(20, 24))
 		var requests atomic.Int64
-		f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
+		f.setIntercept(func(server string, r *http.Request, _ *plan.Prompt) (*http.Response, error) {
 			if server != serverID(1) || r.URL.Path != "/status" {
 				return nil, nil
 			}
@@ -39,7 +40,7 @@ func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {
 func TestStatus_HasTheServersTime(t *testing.T) {
 	withJobFleet(t, 3, nil, func(f *jobFleet) {
 		want := time.Date(2031, 2, 3, 4, 5, 6, 0, time.UTC)
-		f.setIntercept(func(string, *http.Request, *Prompt) (*http.Response, error) {
+		f.setIntercept(func(string, *http.Request, *plan.Prompt) (*http.Response, error) {
 			response := cannedResponse(http.StatusOK, `{}`)
 			response.Header = http.Header{"Date": {want.Format(http.TimeFormat)}}
 			return response, nil

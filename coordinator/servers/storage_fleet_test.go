@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/client"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -38,7 +40,7 @@ func withStorageFleet(t *testing.T, eviction Eviction, tenants []string, test fu
 		f := &storageFleet{jobFleet: jobs, tenants: tenants, numbers: map[string]int{}}
 		f.resign()
 		f.Commander = NewCommander(Options{
-			Log: f.state, Registry: f.state.Registry, Directory: f.dir, Client: NewClient("", jobs),
+			Log: f.state, Registry: f.state.Registry, Directory: f.dir, Client: client.New("", jobs),
 			Leader: soleLeader{}, Eviction: eviction, Panics: f.opts.Panics, Logger: f.opts.Logger,
 		})
 		f.setIntercept(f.recordDelete)
@@ -82,7 +84,7 @@ func hang(_ string, r *http.Request) (*http.Response, error) {
 	return nil, r.Context().Err()
 }
 
-func (f *storageFleet) recordDelete(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
+func (f *storageFleet) recordDelete(server string, r *http.Request, _ *plan.Prompt) (*http.Response, error) {
 	if r.Method != http.MethodDelete {
 		return nil, nil
 	}

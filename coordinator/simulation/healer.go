@@ -9,9 +9,10 @@ import (
 	"time"
 
 	raftcluster "github.com/kvctrl/kvctrl/cluster"
+	mpclient "github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/coordinator/repair"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
 // healer connects the production repair.Healer, which locates and lists stores, to the log and the servers of one term.
@@ -68,14 +69,14 @@ func (h healer) DiskPaths(ctx context.Context, of directory.Server) (map[string]
 }
 
 func (h healer) List(ctx context.Context, from directory.Server, adapter, token string,
-	size int) (servers.Page, error) {
-	return ask(ctx, h, "list", from.ID, func(p *process) (servers.Page, error) {
-		page := servers.Page{Adapter: adapter, Shared: p.config.SharedL2}
+	size int) (mpclient.Page, error) {
+	return ask(ctx, h, "list", from.ID, func(p *process) (mpclient.Page, error) {
+		page := mpclient.Page{Adapter: adapter, Shared: p.config.SharedL2}
 		switch {
 		case adapter != p.config.Adapter:
-			return page, &servers.Error{Failure: servers.Refused, Why: "no such adapter"}
+			return page, &mpclient.Error{Failure: plan.Refused, Why: "no such adapter"}
 		case adapter != "s3":
-			return page, &servers.Error{Failure: servers.Refused, Why: "does not support listing"}
+			return page, &mpclient.Error{Failure: plan.Refused, Why: "does not support listing"}
 		}
 		objects := p.l2Files()
 		names := slices.Sorted(maps.Keys(objects))
@@ -86,7 +87,8 @@ func (h healer) List(ctx context.Context, from directory.Server, adapter, token 
 			names = names[:size]
 		}
 		for _, name := range names {
-			page.Entries = append(page.Entries, servers.Object{Key: keyOf(objects[name], p.ranks()), Size: objectBytes})
+			page.Entries = append(page.Entries,
+				mpclient.Object{Key: keyOf(objects[name], p.ranks()), Size: objectBytes})
 		}
 		return page, nil
 	})

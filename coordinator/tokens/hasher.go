@@ -17,9 +17,6 @@ import (
 // Blake3 is the name of LMCache's default hash algorithm.
 const Blake3 = "blake3"
 
-// DefaultChunkSize is LMCache's default chunk size, in tokens.
-const DefaultChunkSize = lmcache.DefaultChunkSize
-
 // Hasher computes chunk hashes with one algorithm and chunk size. It is safe for concurrent use.
 type Hasher struct {
 	chunkSize int

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // TestHashes_AsLMCache compares with LMCache's own key resolver.
@@ -107,7 +109,7 @@ func BenchmarkHashes(b *testing.B) {
 	for _, algorithm := range []string{Blake3, "builtin", "sha256_cbor@seed=0"} {
 		for _, n := range []int{2048, 32768} {
 			b.Run(fmt.Sprintf("%s/%d", algorithm, n), func(b *testing.B) {
-				h, err := New(algorithm, DefaultChunkSize)
+				h, err := New(algorithm, lmcache.DefaultChunkSize)
 				if err != nil {
 					b.Fatal(err)
 				}

@@ -23,7 +23,7 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 	for _, n := range st.Nodes {
 		h := health[n.NodeID]
 		name := displayName(n)
-		add := func(f Finding) { problems.AddFinding(f.On(n.NodeID)) }
+		add := func(f problem.Finding) { problems.AddFinding(f.On(n.NodeID)) }
 		if n.NodeID == st.Leader.NodeID && h.ChecksOff && checksWanted {
 			add(problem.ChecksDisabled.Newf("the replicas do not compare their states while replica %s leads", name))
 		}
@@ -76,7 +76,8 @@ func addHealthProblems(st *Status, health map[string]statecheck.Health, problems
 
 // stalledCommits returns the problem of a member whose writes are stalled. ok is false if another problem names the
 // cause.
-func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]statecheck.Health) (_ Finding, ok bool) {
+func stalledCommits(st *Status, n cluster.NodeStatus,
+	health map[string]statecheck.Health) (_ problem.Finding, ok bool) {
 	h := health[n.NodeID]
 	leader := st.Leader.NodeID
 	// A follower's slow disk explains the stall only if the leader's writes are being delayed.
@@ -86,7 +87,7 @@ func stalledCommits(st *Status, n cluster.NodeStatus, health map[string]stateche
 	}
 	switch {
 	case leader == "" || slices.ContainsFunc(st.Nodes, slowDiskDelaysCommits):
-		return Finding{}, false
+		return problem.Finding{}, false
 	case n.NodeID == leader:
 		return problem.CommitsStalled.Newf("the leader %s has been unable to replicate its log for %s, so cache "+
 			"events and commands wait at all replicas; lookups still work", displayName(n), Ago(h.CommitWait)), true

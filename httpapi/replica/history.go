@@ -13,19 +13,16 @@ import (
 // maxHistoryAfter is the largest value of the "after" parameter, in Unix milliseconds.
 const maxHistoryAfter = math.MaxInt32 * 1000
 
-// HistoryCounters are the cumulative counters from which the history is sampled.
-type HistoryCounters = history.Counters
-
 // activityHistory is this replica's activity in the last hour, for the charts of the web UI.
 type activityHistory struct {
 	history.Recorder
-	readCounters func() HistoryCounters // returns the counters to sample; nil until HistoryRoute is called
+	readCounters func() history.Counters // returns the counters to sample; nil until HistoryRoute is called
 }
 
 // HistoryRoute returns the route of the history, which Serve samples while it runs. count returns the plane's counters.
 // The server fills in the token counts from its HitCounters, and the leader.
-func (s *Server) HistoryRoute(count func() HistoryCounters) Route {
-	s.history.readCounters = func() HistoryCounters {
+func (s *Server) HistoryRoute(count func() history.Counters) Route {
+	s.history.readCounters = func() history.Counters {
 		f := count()
 		f.PromptTokens, f.FoundTokens = s.hits.totals()
 		status := s.opts.Node.Status()

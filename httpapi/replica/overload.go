@@ -180,7 +180,7 @@ func (s *Server) refuse(rt Route, cause error) error {
 }
 
 // overloadProblems reports the routes whose commands this replica keeps refusing, for Planes.AddCheck.
-func (s *Server) overloadProblems() (found []Finding) {
+func (s *Server) overloadProblems() (found []problem.Finding) {
 	for _, route := range s.refusals.Refusing(time.Now()) {
 		found = append(found, problem.Overloaded.Newf("gets more requests for %s than the cluster can complete, and "+
 			"keeps refusing some as busy", route))

@@ -11,45 +11,35 @@ import (
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
-// Reason is one finding of a diagnosis: what was observed, and what to do about it.
-type Reason = problem.Reason
-
 // Reasons are the findings of a diagnosis, the most certain first.
-type Reasons []Reason
+type Reasons []problem.Reason
 
 // Add appends a finding whose detail is formatted from format and args.
 func (r *Reasons) Add(code, advice, format string, args ...any) {
-	*r = append(*r, Reason{Code: code, Detail: fmt.Sprintf(format, args...), Advice: advice})
+	*r = append(*r, problem.Reason{Code: code, Detail: fmt.Sprintf(format, args...), Advice: advice})
 }
 
-// Problem is an unhealthy condition of the cluster or the fleet, with a remedy. The web UI and kvctrld status
-// display the problems in Status.
-type Problem = problem.Problem
-
-// Finding is a problem or a notice, with its subject.
-type Finding = problem.Finding
-
 // Problems collects the problems of one status response, and merges those that several instances share.
-type Problems struct{ findings []Finding }
+type Problems struct{ findings []problem.Finding }
 
 // AddFinding adds a finding. Findings of the same kind with the same code and advice are listed as one. If a problem
 // has only one subject, NAME in its advice is replaced by that subject's name.
-func (p *Problems) AddFinding(f Finding) { p.findings = append(p.findings, f) }
+func (p *Problems) AddFinding(f problem.Finding) { p.findings = append(p.findings, f) }
 
 // Add adds a problem that is listed as it is and never merged.
-func (p *Problems) Add(problem Problem) { p.AddFinding(Finding{Problem: problem}) }
+func (p *Problems) Add(found problem.Problem) { p.AddFinding(problem.Finding{Problem: found}) }
 
 // Of adds a problem of one named instance of a kind, such as "engine".
-func (p *Problems) Of(kind, name string, problem Problem) {
-	p.AddFinding(Finding{Problem: problem, Kind: kind, Name: name})
+func (p *Problems) Of(kind, name string, found problem.Problem) {
+	p.AddFinding(problem.Finding{Problem: found, Kind: kind, Name: name})
 }
 
 // problemGroup is one problem together with the instances that have it.
 type problemGroup struct {
-	Problem          // as reported for the first instance
-	kind    string   // type of the instances, such as "engine"; "" for a problem without a subject
-	names   []string // names of the instances
-	details []string // the Detail that each instance reported
+	problem.Problem          // as reported for the first instance
+	kind            string   // type of the instances, such as "engine"; "" for a problem without a subject
+	names           []string // names of the instances
+	details         []string // the Detail that each instance reported
 }
 
 // groups returns the problems in the order in which each was first added.
@@ -79,8 +69,8 @@ func (p *Problems) groups() []*problemGroup {
 }
 
 // List returns the problems, urgent ones first.
-func (p *Problems) List() []Problem {
-	all := []Problem{}
+func (p *Problems) List() []problem.Problem {
+	all := []problem.Problem{}
 	for _, group := range p.groups() {
 		all = append(all, group.merged())
 	}
@@ -88,7 +78,7 @@ func (p *Problems) List() []Problem {
 	return all
 }
 
-func urgentFirst(a, b Problem) int {
+func urgentFirst(a, b problem.Problem) int {
 	switch {
 	case a.Urgent == b.Urgent:
 		return 0
@@ -99,7 +89,7 @@ func urgentFirst(a, b Problem) int {
 }
 
 // merged returns the group as one problem that names its instances.
-func (g problemGroup) merged() Problem {
+func (g problemGroup) merged() problem.Problem {
 	problem := g.Problem
 	switch len(g.names) {
 	case 0:

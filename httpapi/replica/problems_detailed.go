@@ -6,13 +6,14 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // This file has the problems of GET /admin/status?problems=detailed, with which the web UI marks each affected row.
 
 // detailedProblem is a problem together with everything that has it.
 type detailedProblem struct {
-	Problem
+	problem.Problem
 	Kind     string    `json:"kind,omitempty"` // type of the subjects, such as "MP server"
 	Subjects []subject `json:"subjects,omitempty"`
 	// SubjectDetail is the default for subject.Detail. Repeating it for a large fleet would take a megabyte.

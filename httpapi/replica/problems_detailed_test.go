@@ -5,23 +5,24 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 func TestDetailedProblems_NameEverySubjectOnceAndKeepTheWording(t *testing.T) {
 	closedPort := func(p *Problems, names ...string) {
 		for _, name := range names {
-			p.Of("MP server", name, Problem{Urgent: true,
-				Reason: Reason{Code: "closed", Detail: "port of " + name, Advice: "restart NAME"}})
+			p.Of("MP server", name, problem.Problem{Urgent: true,
+				Reason: problem.Reason{Code: "closed", Detail: "port of " + name, Advice: "restart NAME"}})
 		}
 	}
 	// The second replica reports nothing new. The third adds server c and a full disk.
 	var own, second, third Problems
-	own.Add(Problem{Reason: Reason{Code: "notice", Detail: "a notice"}})
+	own.Add(problem.Problem{Reason: problem.Reason{Code: "notice", Detail: "a notice"}})
 	closedPort(&own, "a", "b")
 	closedPort(&second, "b", "a")
 	closedPort(&third, "c")
-	third.Add(Problem{Reason: Reason{Code: "notice", Detail: "a notice"}})
-	third.Add(Problem{Reason: Reason{Code: "disk", Detail: "a full disk"}, Urgent: true})
+	third.Add(problem.Problem{Reason: problem.Reason{Code: "notice", Detail: "a notice"}})
+	third.Add(problem.Problem{Reason: problem.Reason{Code: "disk", Detail: "a full disk"}, Urgent: true})
 
 	type row struct {
 		detail        string

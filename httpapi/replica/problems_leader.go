@@ -25,17 +25,17 @@ const (
 
 // AddLeaderCheck adds a source of problems that only the leader can observe, and that all replicas report. check must
 // not block, and must find nothing on a follower. Call AddLeaderCheck before any server starts serving.
-func (s *Server) AddLeaderCheck(check func() []Finding) {
+func (s *Server) AddLeaderCheck(check func() []problem.Finding) {
 	s.opts.Planes.leaderChecks = append(s.opts.Planes.leaderChecks, check)
 }
 
 // LeaderFinds reports whether the leader checks find a type of problem, even if it is too recent to be reported.
 func (s *Server) LeaderFinds(t *problem.Type) bool {
-	return slices.ContainsFunc(s.leaderProblems(), func(f Finding) bool { return f.Code == t.Code })
+	return slices.ContainsFunc(s.leaderProblems(), func(f problem.Finding) bool { return f.Code == t.Code })
 }
 
 // reportLeaderProblems returns the findings of this replica's leader checks, for a follower.
-func (s *Server) reportLeaderProblems(context.Context, struct{}) (findings []Finding) {
+func (s *Server) reportLeaderProblems(context.Context, struct{}) (findings []problem.Finding) {
 	for _, check := range s.opts.Planes.leaderChecks {
 		found := check()
 		findings = append(findings, found[:min(len(found), maxLeaderProblems)]...)
@@ -58,8 +58,8 @@ func (s *Server) fetchLeaderProblems(ctx context.Context) {
 }
 
 // leaderProblems returns the findings of the leader checks, on any replica.
-func (s *Server) leaderProblems() []Finding {
-	var own []Finding
+func (s *Server) leaderProblems() []problem.Finding {
+	var own []problem.Finding
 	for _, check := range s.opts.Planes.leaderChecks {
 		own = append(own, check()...)
 	}
@@ -82,6 +82,7 @@ func (s *Server) addLeaderProblems(problems *Problems) {
 	for _, f := range ofLeader {
 		found[key{f.Code, f.Kind, f.Name}] = true
 	}
-	own := slices.DeleteFunc(problems.findings, func(f Finding) bool { return found[key{f.Code, f.Kind, f.Name}] })
+	own := slices.DeleteFunc(problems.findings,
+		func(f problem.Finding) bool { return found[key{f.Code, f.Kind, f.Name}] })
 	problems.findings = append(own, ofLeader...)
 }

@@ -31,7 +31,7 @@ type problemWatch struct {
 
 // fleetCheck is the result of checkFleet.
 type fleetCheck struct {
-	findings []Finding
+	findings []problem.Finding
 	at       time.Time
 	size     int // number of servers and workers
 }
@@ -65,7 +65,7 @@ func (s *Server) WatchProblems() (run func(context.Context) error) {
 }
 
 // recentFleetProblems returns the problems of all planes. In a large fleet, it reuses a recent check.
-func (s *Server) recentFleetProblems(ctx context.Context) []Finding {
+func (s *Server) recentFleetProblems(ctx context.Context) []problem.Finding {
 	watch := &s.opts.Planes.watch
 	if latest := watch.latest.Load(); latest != nil && watch.fleet != nil {
 		if time.Since(latest.at) < min(time.Duration(latest.size)*reusePerInstance, maxReuse) {

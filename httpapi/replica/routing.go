@@ -1,5 +1,7 @@
 package replica
 
+import "github.com/kvctrl/kvctrl/internal/health/problem"
+
 // Routing summarizes the path from the caches to the routers, as one replica sees it. A section is nil if its feature
 // is not configured.
 type Routing struct {
@@ -41,5 +43,5 @@ type VLLMEngine struct {
 type RoutingReport struct {
 	Summary  Routing
 	Engines  []VLLMEngine // sorted by pod address
-	Findings []Finding
+	Findings []problem.Finding
 }

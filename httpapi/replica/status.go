@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/internal/admission"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
@@ -25,7 +26,7 @@ type Status struct {
 	Plane    Plane             `json:"plane"` // plane of the responding port; "" in older releases
 	Ports    Ports             `json:"ports"`
 	Hash     *promptkeys.Stats `json:"hash,omitempty"` // detected hash profiles of in-process engines
-	Problems []Problem         `json:"problems"`
+	Problems []problem.Problem `json:"problems"`
 	// EnginePortsClosed is true if the replica runs with in-process=false.
 	EnginePortsClosed bool `json:"engine_ports_closed,omitempty"`
 	// PrefixStore is nil if the replica is of an earlier release.
@@ -84,15 +85,15 @@ const (
 // Planes connects the servers of one process, so that the status of each server covers all planes.
 type Planes struct {
 	reporters    []planeReporter
-	checks       []func() []Finding
-	leaderChecks []func() []Finding
+	checks       []func() []problem.Finding
+	leaderChecks []func() []problem.Finding
 	watch        problemWatch
 	decoders     *admission.Decoders // The planes share the cores, too.
 }
 
 // AddCheck adds a source of problems that only this replica can observe. The detail of each must continue a sentence
 // that begins with the replica's name. check must not block. Call AddCheck before any server starts serving.
-func (p *Planes) AddCheck(check func() []Finding) { p.checks = append(p.checks, check) }
+func (p *Planes) AddCheck(check func() []problem.Finding) { p.checks = append(p.checks, check) }
 
 // planeReporter contributes one plane's port, counts and problems to the status.
 type planeReporter struct {
@@ -160,7 +161,7 @@ func (s *Server) FullStatus(ctx context.Context) Status {
 
 // StatusAndFindings is like FullStatus, and also returns the problems and notices with one entry for each subject. The
 // caller must not change them.
-func (s *Server) StatusAndFindings(ctx context.Context) (Status, []Finding) {
+func (s *Server) StatusAndFindings(ctx context.Context) (Status, []problem.Finding) {
 	st, problems := s.statusAndProblems(ctx)
 	st.Problems = problems.List()
 	return st, problems.findings
@@ -174,7 +175,7 @@ func (s *Server) statusAndProblems(ctx context.Context) (Status, *Problems) {
 }
 
 // checkCluster returns the status of the cluster without the planes, and its problems.
-func (s *Server) checkCluster() (Status, []Finding) {
+func (s *Server) checkCluster() (Status, []problem.Finding) {
 	clusterStatus, me := s.Status()
 	st := Status{Status: clusterStatus, Whoami: me, Plane: s.plane}
 	var problems Problems
@@ -183,7 +184,7 @@ func (s *Server) checkCluster() (Status, []Finding) {
 }
 
 // checkFleet adds all planes to a status, and returns their problems.
-func (s *Server) checkFleet(ctx context.Context, st *Status) []Finding {
+func (s *Server) checkFleet(ctx context.Context, st *Status) []problem.Finding {
 	var problems Problems
 	_, startingErr := s.opts.Node.Read(ctx, cluster.Read{})
 	for _, p := range s.opts.Planes.reporters {

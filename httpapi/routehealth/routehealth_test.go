@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/routers/engines"
 	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 )
@@ -28,7 +28,7 @@ func healthy() *observation {
 }
 
 // codes returns the codes of the findings. A problem has the suffix "!".
-func codes(findings []replica.Finding) string {
+func codes(findings []problem.Finding) string {
 	var all []string
 	for _, f := range findings {
 		if f.Urgent {

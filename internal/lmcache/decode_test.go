@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
@@ -141,9 +142,9 @@ func TestDecode_Depth(t *testing.T) {
 		want  Reason
 	}{
 		{depth: 1},
-		{depth: MaxDepth - 1},
-		{depth: MaxDepth},
-		{depth: MaxDepth + 1, want: ReasonDepth},
+		{depth: msgpack.MaxDepth - 1},
+		{depth: msgpack.MaxDepth},
+		{depth: msgpack.MaxDepth + 1, want: ReasonDepth},
 		{depth: 100_000, want: ReasonDepth},
 	} {
 		// The unknown field x holds nested arrays: 0x91 starts an array of one element, and 0x90 is an empty one.

@@ -78,8 +78,8 @@ func (p *jsonPacker) value(depth int) {
 		p.str()
 	case c != '{' && c != '[':
 		p.scalar()
-	case depth == MaxDepth:
-		p.fail(ReasonDepth, "more than %d nested containers", MaxDepth)
+	case depth == msgpack.MaxDepth:
+		p.fail(ReasonDepth, "more than %d nested containers", msgpack.MaxDepth)
 	case c == '{':
 		p.container(msgpack.Map32, '}', depth+1)
 	default:

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
 // The role for routers may use its few routes, and no other one of either plane, including those added later.
@@ -77,7 +78,7 @@ func TestTokenMemoryZero_DiscardsStoredPrompts(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
 	registerMP(t, r.URL(""), "mp")
-	hasher, err := tokens.New(tokens.Blake3, tokens.DefaultChunkSize)
+	hasher, err := tokens.New(tokens.Blake3, lmcache.DefaultChunkSize)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -92,7 +93,7 @@ func TestTokenMemoryZero_DiscardsStoredPrompts(t *testing.T) {
 	var keys []map[string]any
 	var packed []string
 	store := func() {
-		prompt := make([]uint32, tokens.DefaultChunkSize)
+		prompt := make([]uint32, lmcache.DefaultChunkSize)
 		for i := range prompt {
 			prompt[i] = uint32(70_000 + 1000*len(keys) + i)
 		}

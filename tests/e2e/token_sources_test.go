@@ -15,6 +15,7 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 )
 
@@ -23,7 +24,7 @@ import (
 // receive it.
 func TestRouter_ReceivesChunksThatOnlyARequestHasIdentified(t *testing.T) {
 	t.Parallel()
-	const pod, chunkSize = "engine:8000", tokens.DefaultChunkSize
+	const pod, chunkSize = "engine:8000", lmcache.DefaultChunkSize
 	ports := FreePorts(t, 2)
 	engineEndpoint, routerEndpoint := "tcp://"+addr(ports), "tcp://"+addr(ports+1)
 	engine, err := publishing(engineEndpoint)

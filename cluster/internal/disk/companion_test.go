@@ -15,9 +15,11 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/companion"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -30,10 +32,10 @@ type tokenReplica struct {
 }
 
 func openTokenReplica(t *testing.T, path string) tokenReplica {
-	hasher, _ := tokens.New(tokens.Blake3, tokens.DefaultChunkSize)
+	hasher, _ := tokens.New(tokens.Blake3, lmcache.DefaultChunkSize)
 	r := tokenReplica{directory: &directory.Directory{}}
 	dir := &Dir{Path: path}
-	r.directory.OpenPrefixStore(directory.PrefixStoreOptions{Path: dir.File("prefixes.dat"), Durable: true,
+	r.directory.OpenPrefixStore(prefixstore.Options{Path: dir.File("prefixes.dat"), Durable: true,
 		Hash: hasher.Next})
 	store := r.directory.Prefixes()
 	t.Cleanup(func() { testutil.Must(t, store.Close()) })

@@ -16,10 +16,10 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
 
-const chunkSize = tokens.DefaultChunkSize
+const chunkSize = lmcache.DefaultChunkSize
 
 // reportedTiers is the number of tiers in which each chunk is reported: L1 and L2.
 const reportedTiers = 2

@@ -206,7 +206,7 @@ func TestLookup_CopyFromPeerIsReportedAndDeletedAfterTheRead(t *testing.T) {
 		f.wantEvents(a, "access l1 2")
 		f.wantEvents(b, "store l1 2, access l1 2")
 		for _, residency := range b.Contents() {
-			f.want("residency while the request waits", residency, Residency{Temporary: true})
+			f.want("residency while the request waits", residency, mpmodel.Residency{Temporary: true})
 		}
 		f.want("chunks while the request waits", len(b.Contents()), 2)
 

@@ -54,22 +54,19 @@ func (s *Server) Stats() Stats {
 // ChunkID identifies a chunk. Hash has the raw bytes of the chunk hash.
 type ChunkID struct{ Model, Hash string }
 
-// Residency says where a server has all objects of a chunk, with the data of its own shard.
-type Residency = mpmodel.Residency
-
 // Contents returns all complete chunks of the server. A chunk of a recurrent model is complete without its state. A
 // server that has ended has only its L2.
-func (s *Server) Contents() map[ChunkID]Residency {
+func (s *Server) Contents() map[ChunkID]mpmodel.Residency {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.cache.Advance(s.now())
-	contents := map[ChunkID]Residency{}
+	contents := map[ChunkID]mpmodel.Residency{}
 	for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
 		for o := range s.cache.Objects(tier) {
 			if o.Rank != 0 || o.Group != 0 {
 				continue
 			}
-			if r := s.Engine(o.Model).residency(o); r != (Residency{}) {
+			if r := s.Engine(o.Model).residency(o); r != (mpmodel.Residency{}) {
 				contents[ChunkID{Model: o.Model, Hash: o.Hash}] = r
 			}
 		}
@@ -78,7 +75,7 @@ func (s *Server) Contents() map[ChunkID]Residency {
 }
 
 // residency returns where the server has the chunk of an object. The caller holds Server.mu.
-func (e *Engine) residency(o mpmodel.Object) Residency {
+func (e *Engine) residency(o mpmodel.Object) mpmodel.Residency {
 	groups := e.spec.ObjectGroups()
 	if e.spec.Attention == mpmodel.Recurrent {
 		groups = 1
@@ -94,17 +91,17 @@ func (e *Engine) residency(o mpmodel.Object) Residency {
 			temporary = temporary || r.Temporary
 		}
 	}
-	return Residency{L1: inL1 && !temporary, Temporary: inL1 && temporary, L2: inL2}
+	return mpmodel.Residency{L1: inL1 && !temporary, Temporary: inL1 && temporary, L2: inL2}
 }
 
 // Holds returns the length in tokens of the longest prefix of which the server has a permanent copy in L1 or L2.
 func (e *Engine) Holds(prompt []int64) int {
-	return e.prefixLength(prompt, func(r Residency) bool { return r.L1 || r.L2 })
+	return e.prefixLength(prompt, func(r mpmodel.Residency) bool { return r.L1 || r.L2 })
 }
 
 // HoldsInL1 returns the length in tokens of the longest prefix of which the server has a permanent copy in L1.
 func (e *Engine) HoldsInL1(prompt []int64) int {
-	return e.prefixLength(prompt, func(r Residency) bool { return r.L1 })
+	return e.prefixLength(prompt, func(r mpmodel.Residency) bool { return r.L1 })
 }
 
 // Holds calls Engine.Holds on the default engine.
@@ -113,7 +110,7 @@ func (s *Server) Holds(prompt []int64) int { return s.engines[0].Holds(prompt) }
 // HoldsInL1 calls Engine.HoldsInL1 on the default engine.
 func (s *Server) HoldsInL1(prompt []int64) int { return s.engines[0].HoldsInL1(prompt) }
 
-func (e *Engine) prefixLength(prompt []int64, held func(Residency) bool) (tokens int) {
+func (e *Engine) prefixLength(prompt []int64, held func(mpmodel.Residency) bool) (tokens int) {
 	hashed := e.hash(prompt)
 	s := e.server
 	s.mu.Lock()

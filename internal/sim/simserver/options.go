@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -129,7 +130,7 @@ func (realTime) For(ctx context.Context, d time.Duration) bool { return backoff.
 func (o Options) withDefaults() Options {
 	o.Model = cmp.Or(o.Model, "sim")
 	o.Ranks = cmp.Or(o.Ranks, 1)
-	o.ChunkSize = cmp.Or(o.ChunkSize, tokens.DefaultChunkSize)
+	o.ChunkSize = cmp.Or(o.ChunkSize, lmcache.DefaultChunkSize)
 	o.Algorithm = cmp.Or(o.Algorithm, tokens.Blake3)
 	o.IP = cmp.Or(o.IP, "127.0.0.1")
 	o.ChunkBytes = cmp.Or(o.ChunkBytes, 32<<20/int64(max(o.Ranks, 1)))

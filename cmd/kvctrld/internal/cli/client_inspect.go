@@ -18,6 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
@@ -111,7 +112,7 @@ type offlineState struct {
 // digest and can exceed the memory. The state must therefore never be written to a snapshot.
 func newOfflineState() offlineState {
 	dir := app.NewDirectory(coordinator.Coordinator{})
-	dir.OpenPrefixStore(directory.PrefixStoreOptions{Discard: true})
+	dir.OpenPrefixStore(prefixstore.Options{Discard: true})
 	state := fsm.New(fsm.Options{Planes: []fsm.Plane{mpfsm.Plane{Directory: dir}}})
 	dir.Level = func() int { return state.Registry().Level() } // The effect of some entries depends on the level.
 	return offlineState{FSM: state, directory: dir}

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // newStorage returns the storage command, which lists the L2 pools.
@@ -52,7 +53,7 @@ type poolList struct {
 		Limit     int64               `json:"limit_bytes"`
 		Capacity  int64               `json:"capacity_bytes"`
 		Evicted   *l2policy.Evictions `json:"evicted"`
-		Problems  []replica.Reason    `json:"problems"`
+		Problems  []problem.Reason    `json:"problems"`
 	} `json:"pools"`
 }
 

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/jobview"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/bytesize"
 	"github.com/kvctrl/kvctrl/internal/encoding/plural"
@@ -23,8 +23,8 @@ import (
 
 // operationResponse is the response of GET /events/{id}.
 type operationResponse struct {
-	replica.Event  // the operation's record
-	servers.Copied // progress of a drain or warm-up; zero for other operations
+	replica.Event // the operation's record
+	jobview.Copy  // progress of a drain or warm-up; zero for other operations
 
 	Purge *purgeReport // only for a purge
 
@@ -107,14 +107,14 @@ func printOperations(w io.Writer, list struct {
 // printOperation prints one operation in detail, followed by a table with the result of each worker.
 func printOperation(w io.Writer, response operationResponse) {
 	op := response.Event
-	amount := formatOperationAmount(op, max(op.NumTokens, response.Copied.Copied))
+	amount := formatOperationAmount(op, max(op.NumTokens, response.Copied))
 	rowf(w, "%s: %s on %s: %s, %s", op.ID, formatOperationKind(op), formatOperationTarget(op), op.Status, amount)
 	detail := formatOperationDetail(op)
 	if op.Kind == registry.CommandDrain || op.Kind == registry.CommandWarm {
 		if response.Error != "" {
 			row(w, response.Error)
 		}
-		detail = formatJobProgress(response.Copied)
+		detail = formatJobProgress(response.Copy)
 	}
 	if op.Finished == 0 && response.Purge != nil {
 		detail = response.Purge.progress()
@@ -208,7 +208,7 @@ func formatOperationDetail(op replica.Event) string {
 		return message
 	}
 	if op.Kind == registry.CommandDrain || op.Kind == registry.CommandWarm {
-		progress, _ := decodeResponse[servers.Copied]([]byte(op.Detail), nil)
+		progress, _ := decodeResponse[jobview.Copy]([]byte(op.Detail), nil)
 		return formatJobProgress(progress)
 	}
 	var counts []string

@@ -19,6 +19,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -238,7 +239,7 @@ func connectionAdvice(err error) string {
 		if time.Now().Before(certErr.Cert.NotBefore) {
 			return "The server's certificate is not valid yet. Check the clocks of both machines."
 		}
-		return replica.RenewAdvice
+		return problem.RenewAdvice
 	}
 	if advice := tlsAdvice(err, "--addr", "--cacert", "--cert and --key"); advice != "" {
 		if isTLSToPlaintext(err) {

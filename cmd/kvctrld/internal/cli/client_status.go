@@ -102,7 +102,7 @@ func describeOutage(status cluster.Status) string {
 
 // splitNotices separates problems, which need an operator, from notices, which clear by themselves or result from a
 // deliberate choice.
-func splitNotices(problemsAndNotices []replica.Problem) (problems, notices []replica.Problem) {
+func splitNotices(problemsAndNotices []problem.Problem) (problems, notices []problem.Problem) {
 	for _, p := range problemsAndNotices {
 		if p.Urgent {
 			problems = append(problems, p)
@@ -115,13 +115,13 @@ func splitNotices(problemsAndNotices []replica.Problem) (problems, notices []rep
 
 // collectProblems returns the problems and notices of the preferred replica, the local problems of the other replicas,
 // and one problem for each unusable address.
-func (c *clientCommand) collectProblems(unusable []probeResult) []replica.Problem {
+func (c *clientCommand) collectProblems(unusable []probeResult) []problem.Problem {
 	preferred := c.preferredReplica()
 	problems := slices.Clone(preferred.Problems)
 	// Other replicas may repeat a problem in two ways. All report a closed port or a failed pod list in the same words.
 	// Two may also describe the same problem of one replica, but with different times.
 	type subject struct{ code, node string }
-	listed := map[replica.Reason]bool{}
+	listed := map[problem.Reason]bool{}
 	observed := map[subject]bool{}
 	for _, problem := range problems {
 		listed[problem.Reason] = true
@@ -215,10 +215,10 @@ const enginePortsClosed = "the ports for in-process engines are closed; to open 
 	"restart the replicas"
 
 // printProblems prints the number of problems, then each problem and each notice with its advice.
-func printProblems(w io.Writer, problemsAndNotices []replica.Problem, outage string) {
+func printProblems(w io.Writer, problemsAndNotices []problem.Problem, outage string) {
 	problems, notices := splitNotices(problemsAndNotices)
 	hasNotice := func(t *problem.Type) bool {
-		return slices.ContainsFunc(notices, func(p replica.Problem) bool { return p.Code == t.Code })
+		return slices.ContainsFunc(notices, func(p problem.Problem) bool { return p.Code == t.Code })
 	}
 	switch {
 	case len(problems) > 0:
@@ -255,7 +255,7 @@ var memberHealth = map[string]string{
 }
 
 // printMembers prints a table with the role, replication lag and health of each member of the cluster.
-func printMembers(w io.Writer, status cluster.Status, problems []replica.Problem, verbose bool) {
+func printMembers(w io.Writer, status cluster.Status, problems []problem.Problem, verbose bool) {
 	header := []any{"NODE", "ROLE", "RAFT ADDRESS", "REST URL", "LAG", "HEALTH", "VERSION"}
 	if verbose {
 		header = append(header, "MAX FORMAT", "TERM", "APPLIED")

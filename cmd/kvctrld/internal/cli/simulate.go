@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
-	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
@@ -121,7 +121,7 @@ func newSimulate() *cobra.Command {
 		"comma-separated URLs of the replicas' MP port; a server fails over to the next URL when one is unreachable")
 	f.StringVar(&s.servers.Model, "model", "sim", "model name of the MP servers' chunks")
 	f.StringVar(&s.servers.Salt, "salt", "", "cache_salt of the MP servers' chunks")
-	f.IntVar(&s.servers.ChunkSize, "chunk-size", tokens.DefaultChunkSize, "chunk size of the MP servers, in tokens")
+	f.IntVar(&s.servers.ChunkSize, "chunk-size", lmcache.DefaultChunkSize, "chunk size of the MP servers, in tokens")
 	s.addRoutingFlags(cmd)
 	s.tls.addFlags(f)
 	for _, flag := range append([]string{"mp"}, mpOnlyFlags...) {

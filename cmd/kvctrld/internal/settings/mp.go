@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/prefixstore"
 	"github.com/kvctrl/kvctrl/coordinator/storage/l2policy"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
@@ -223,7 +224,7 @@ func prefixStoreSettings(c *Config) Group {
 			"events and CacheBlend need token IDs. With --enable-blend-lookup, the value also limits the blend "+
 			"index, and the default is 2 GiB",
 			satisfies("0 (none) or more", func(n int64) bool { return n >= 0 })),
-		setting(&mp.TokenDisk, "token-disk", directory.DefaultPrefixStoreBudget, "", "disk budget for the token IDs "+
+		setting(&mp.TokenDisk, "token-disk", prefixstore.DefaultBudget, "", "disk budget for the token IDs "+
 			"of stored chunks, in bytes. A chunk of 256 tokens needs 0.8 to 1.5 KiB. When the budget is reached, "+
 			"new chunks are omitted from KV events and drains",
 			satisfies("at least 4194304 (4 MiB)", func(n int64) bool { return n >= 4<<20 })),
