@@ -6,14 +6,14 @@ COMMANDS = ("lookup", "pin", "compress", "decompress", "move", "clear")  # in th
 LENGTHS = (2048, 131_072)
 RANKS = 8
 ROUNDS = 31
-OLDER, OLDER_COMMIT = "0.14.0", "c93a852a"
+OLDER, OLDER_COMMIT = "0.15.0", "d16c42c7"
 
 TEXT = """
 ## Command latency
 
 Two mock engines with {ranks} ranks each report their cache events and answer at once, so the figures omit the work of a real engine.
-kvctrl runs as three replicas, and both the client and the engines connect to a follower. The systems take turns, and each figure
-is the median of {rounds} requests.{notes}
+kvctrl runs as three replicas, and both the client and the engines connect to a follower. It runs with `--unsafe-commands`,
+because the source stores a prompt in every round, and would count as serving. The systems take turns, and each figure is the median of {rounds} requests.{notes}
 
 | Request | Tokens | LMCache | kvctrl | Ratio to LMCache |
 |---|---|---|---|---|

@@ -27,7 +27,8 @@ LMCache's controller queues no commands: it fails a pin while its engine has ano
 |---|---|---|---|---|---|---|---|
 {rows}
 
-At six times the rate, sending and refusing the excess takes most of both cores, so lookups wait, and an election remains possible.
+At six times the rate, sending and refusing the excess takes much of both cores, so lookups wait. Without a timeout, thousands of pins
+wait too, and an election remains possible.
 With TLS, the excess must also be decrypted. At twice the rate and without a timeout, `BenchmarkOverload` in `tests/e2e` then had
 63% of the usual rate succeed at the leader and 67% through the followers, against 76% and 89% without TLS, and no election.
 

@@ -69,7 +69,10 @@ class Samples:
 
 
 def before(leg: Leg) -> list[Row]:
-    """Measures this build and the binary that BEFORE names. Row.lmcache holds the older build's result."""
+    """Measures this build and the binary that BEFORE names. Row.lmcache holds the older build's result.
+
+    LOADS=lookup selects the loads of that `kvctrld bench` command.
+    """
     binary = os.path.abspath(os.environ.get("BEFORE", ""))
     if not os.path.isfile(binary) or not os.access(binary, os.X_OK):
         raise GaveUp("set BEFORE to the path of an older kvctrld binary")
@@ -92,9 +95,9 @@ def before(leg: Leg) -> list[Row]:
 
 def compare(leg: Leg, loads: Loads, start: Start) -> list[Row]:
     """Runs each load on both builds in alternating order, and returns one row per load."""
-    samples = {description: Samples() for description in loads}
+    samples = {description: Samples() for description, (kind, _) in loads.items() if os.environ.get("LOADS") in (None, "", kind)}
     for _ in range(MAX_ROUNDS):
-        unfinished = [description for description in loads if not samples[description].finished()]
+        unfinished = [description for description in samples if not samples[description].finished()]
         if not unfinished:
             break
         with start() as (current, older):
@@ -107,7 +110,7 @@ def compare(leg: Leg, loads: Loads, start: Start) -> list[Row]:
                         output = system.load(kind, duration="1s", **flags)
                         cpu_us.append((output[0] if isinstance(output, list) else output)["controller_cpu_us"])
             leg.commands += [command for command in dict.fromkeys(current.commands) if command not in leg.commands]
-    return [samples[description].row(description) for description in loads]
+    return [samples[description].row(description) for description in samples]
 
 
 ALONE = {"before": before}
