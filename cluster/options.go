@@ -33,7 +33,7 @@ import (
 
 // StateMachine is the replicated state.
 //
-// Order: Applied changes after a batch is applied, so whoever has seen an index there
+// Order: Applied changes after a batch is applied, so a caller that has seen an index there
 // also sees its effects. (raft's own AppliedIndex counts entries that were handed over,
 // not applied.) raft's own entries (no-ops) never reach the state machine, so Applied may
 // be slightly below the commit index although nothing is missing.

@@ -46,7 +46,7 @@ func (op *operation) reportPins(results []workerResult) (pinnedTokens int64) {
 type pinOwner int
 
 const (
-	nobody pinOwner = iota
+	noPin pinOwner = iota
 	samePrompt
 	otherPrompt
 )
@@ -57,7 +57,7 @@ func (op *operation) pinOwnerOn(w registry.WorkerInfo) pinOwner {
 	stream := streamOf(w, op.command.Source.Location)
 	held := op.chunks.keys[:op.prefixChunks(stream)]
 	if w.HasSupportedPlugin() || len(held) == 0 || !op.anyMarked(stream, registry.MarkPinned, held[:1]) {
-		return nobody
+		return noPin
 	}
 	var pinned []registry.Key
 	head := op.head()

@@ -49,7 +49,7 @@ type registration struct {
 
 // reservePort keeps the port of a stopped worker for the rest of the test, and reports
 // whether it could. Otherwise the system may give it to another worker, and an address belongs
-// to whoever registers it last.
+// to the worker that registers it last.
 func reservePort(t *testing.T, host string, port int) bool {
 	err := Poll(time.Second, func() error { // libzmq closes the port a moment after the worker stops.
 		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(port)))

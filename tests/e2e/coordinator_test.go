@@ -188,7 +188,7 @@ func TestCoordinator_Paused(t *testing.T) {
 	}
 }
 
-// Replicas of one cluster may be started either way, and whoever leads does so for both.
+// Replicas of one cluster may be started either way, and the leader leads both planes.
 func TestCoordinator_BesideServe(t *testing.T) {
 	t.Parallel()
 	port := FreePorts(t, 1)

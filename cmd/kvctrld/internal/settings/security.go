@@ -19,8 +19,8 @@ func hostSetting(c *Config, lmcacheKey, ports string) *Option {
 	return o
 }
 
-// setListenHost applies the default of --host. Without authentication, it is the host of the Raft port, because whoever
-// can reach that port controls the replica anyway.
+// setListenHost applies the default of --host. Without authentication, it is the host of the Raft port, because any
+// client that can reach that port controls the replica anyway.
 func (c *Config) setListenHost(s *loadState) {
 	if c.Host == "" {
 		c.Host = "0.0.0.0"

@@ -232,7 +232,7 @@ func tlsSettings(c *Config) Group {
 		setting(&c.PeerTLS.Key, "peer-tls-key", "", "", "private key file for --peer-tls-cert"),
 		setting(&c.PeerTLS.CA, "peer-tls-ca", "", "", "CA file for verifying the Raft certificates of other replicas"),
 		setting(&c.TrustPeerNetwork, "trust-peer-network", false, "",
-			"allow authentication without TLS between replicas. Whoever reaches the Raft port then has full access, "+
+			"allow authentication without TLS between replicas. The Raft port then grants full access, "+
 				"so a firewall or network policy must let only replicas reach it"),
 	}, finish: func(s *loadState) {
 		if (c.TLSCert == "") != (c.TLSKey == "") {
