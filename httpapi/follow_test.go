@@ -32,6 +32,7 @@ const hangs = time.Hour
 type commandFleet struct {
 	*fakeCluster
 	log      *memlog.Log
+	exec     *executor.Executor
 	requests atomic.Int64 // received by engines
 	stepDown context.CancelFunc
 
@@ -67,6 +68,7 @@ func newCommandFleet(t *testing.T) *commandFleet {
 	f := &commandFleet{log: memlog.New(), delays: map[string]time.Duration{}}
 	exec, err := executor.New(executor.Options{Log: f.log, Registry: f.log.Registry, Dialer: f})
 	testutil.Must(t, err)
+	f.exec = exec
 	f.fakeCluster = newFakeCluster(t, 2, func(o *Options) { o.State, o.Executor = f.log, exec })
 	f.log.Commit(t, fsm.EncodeTermBegin(registry.TermBegin{Term: 1, Node: "n0", At: 1}))
 	ctx, stepDown := context.WithCancel(t.Context())

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -10,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -86,6 +88,84 @@ func TestOverload_LateCommandsAreRefusedEarly(t *testing.T) {
 	}
 }
 
+// The replica learns from the records what has become of the commands that no request waits for.
+func TestOverload_DetachedCommandsAreRefusedEarly(t *testing.T) {
+	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+		const path, perCommand, duration = "/pin?timeout=1s&wait=false", 50 * time.Millisecond, 2 * time.Second
+		f.addEngine("a", perCommand)
+		stream(r, path, pinBody("a", "", 1), perCommand/4, 4*time.Second)()
+		before := f.requests.Load()
+		got := stream(r, path, pinBody("a", "", 1), perCommand/4, duration)()
+		executed := int(f.requests.Load() - before)
+		if want := int(duration/perCommand) - 1; executed < want || got.sent-got.refused > executed*5/4 {
+			t.Errorf("got %+v with %d executed, want %d executed and the rest refused", got, executed, want)
+		}
+	})
+}
+
+// The leader sees few expired commands and none of the refused ones, but must still report the engine.
+func TestOverload_StatusNamesTheEngine(t *testing.T) {
+	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+		f.addEngine("a", 200*time.Millisecond)
+		defer stream(r, "/pin?timeout=1s", pinBody("a", "", 1), 100*time.Millisecond, 40*time.Second)()
+		got := f.exec.Problems()
+		if len(got) != 1 || got[0].Name != "a" || !strings.Contains(got[0].Detail, "refused as busy") {
+			t.Errorf("got %+v, want a finding about the engine's refused commands", got)
+		}
+	})
+}
+
+// The leader accepts a command every 2 ms, and gets six times as many, for so many engines that none has a queue.
+func TestOverload_FloodDoesNotPileUpForAWholeTimeout(t *testing.T) {
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		c := newSlowLeader(t, 2*time.Millisecond)
+		var open, highest int
+		var mu sync.Mutex
+		var clients sync.WaitGroup
+		count := func(n int) {
+			mu.Lock()
+			defer mu.Unlock()
+			open += n
+			highest = max(highest, open)
+		}
+		for i := range 4500 {
+			clients.Go(func() {
+				count(1)
+				defer count(-1)
+				c.rigs[1].post("/pin?timeout=2s", pinBody(fmt.Sprint("e", i), "", 1))
+			})
+			time.Sleep(time.Millisecond / 3)
+		}
+		clients.Wait()
+		if highest > 1100 {
+			t.Errorf("%d requests were open at once, want no more than the 1,000 that fit into the timeout", highest)
+		}
+	})
+}
+
+func TestOverload_BurstThatTheLeaderAcceptsInTimeSucceeds(t *testing.T) {
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		c := newSlowLeader(t, 2*time.Millisecond)
+		got := stream(c.rigs[1], "/pin?timeout=2s", pinBody("a", "", 1), time.Millisecond/2, 500*time.Millisecond)()
+		if got.succeeded != got.sent {
+			t.Errorf("got %+v, want only successes", got)
+		}
+	})
+}
+
+// newSlowLeader returns a cluster whose leader completes one command at a time, whatever its engine.
+func newSlowLeader(t *testing.T, perCommand time.Duration) *fakeCluster {
+	c := newFakeCluster(t, 2)
+	turn := make(chan struct{}, 1)
+	c.rigs[0].exec.do = func(ctx context.Context, command executor.Command) (registry.Event, error) {
+		turn <- struct{}{}
+		time.Sleep(perCommand)
+		<-turn
+		return c.execute(ctx, command)
+	}
+	return c
+}
+
 func TestOverload_EveryKindIsRefusedEarly(t *testing.T) {
 	for path, body := range map[string]string{
 		"/clear":      `{"instance_id":"a","location":"l"}`,
@@ -105,7 +185,7 @@ func TestOverload_EveryKindIsRefusedEarly(t *testing.T) {
 	}
 }
 
-// floodFor floods engine a, which takes 50 ms, until r throttles the pins that have a timeout of a second.
+// floodFor floods engine a, which takes 50 ms, until r refuses the pins that have a timeout of a second.
 func (f *commandFleet) floodFor(t *testing.T, r *rig) (wait func() streamResult) {
 	t.Helper()
 	wait = stream(r, "/pin?timeout=1s", pinBody("a", "", 1), 10*time.Millisecond, 4*time.Second)
@@ -158,8 +238,29 @@ func TestOverload_BurstThatFitsItsTimeoutSucceeds(t *testing.T) {
 	}
 }
 
-// A router uses 80% of an engine's capacity, and one command stalls it for five seconds.
+// After a flood, bursts that fit their timeout follow each other so closely that the engine is never idle for long.
+func TestOverload_RefusalsDoNotSustainThemselves(t *testing.T) {
+	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+		const path, fits = "/pin?timeout=1s", 16
+		f.addEngine("a", 50*time.Millisecond)
+		defer f.floodFor(t, r)()
+		for range 20 {
+			time.Sleep(900 * time.Millisecond)
+			postConcurrently(r, fits, path, pinBody("a", "", 1))
+		}
+		time.Sleep(900 * time.Millisecond)
+		wantAllSucceed(t, fits, postConcurrently(r, fits, path, pinBody("a", "", 1)))
+	})
+}
+
 func TestOverload_StallRefusesNothing(t *testing.T) {
+	for _, stall := range []time.Duration{1200 * time.Millisecond, 2100 * time.Millisecond, 5 * time.Second} {
+		t.Run(stall.String(), func(t *testing.T) { testStall(t, stall) })
+	}
+}
+
+// testStall has a router use 80% of an engine's capacity, while one command stalls the engine.
+func testStall(t *testing.T, stall time.Duration) {
 	const perCommand, interval, address = 40 * time.Millisecond, 50 * time.Millisecond, "127.0.0.1:1"
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("a", perCommand)
@@ -167,10 +268,10 @@ func TestOverload_StallRefusesNothing(t *testing.T) {
 			return stream(r, "/pin?timeout=1s", pinBody("a", "", 1), interval, d)
 		}
 		before := pins(time.Second)
-		f.setDelay(address, 5*time.Second)
+		f.setDelay(address, stall)
 		postConcurrently(r, 1, "/pin", pinBody("a", "", 1))
 		f.setDelay(address, perCommand)
-		during := pins(4500 * time.Millisecond)
+		during := pins(stall - 500*time.Millisecond)
 		after := pins(3 * time.Second) // The first of them wait for the end of the stall.
 
 		if got := during(); got.expired == 0 || got.refused > 0 {

@@ -101,7 +101,7 @@ func (s *Server) commandRoute(path string, kind registry.CommandKind, body rest.
 	}
 	route := replica.Route{Method: "POST", Path: path, Mutate: commandEndpoint{s, kind}.parse, Summary: summary,
 		Body: body, Params: []string{"wait", "timeout"}, Answer: "Outcome", Command: true, Targets: targets,
-		Errors: []int{400, 404, 409, 413, 422, 502, 503, 504}}
+		QueueTimeout: s.opts.WorkerDeadline, Errors: []int{400, 404, 409, 413, 422, 502, 503, 504}}
 	if kind == registry.CommandClear || kind == registry.CommandUnpin {
 		route.HasPriority = lacksPrompt
 	}

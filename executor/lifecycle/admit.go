@@ -3,7 +3,6 @@ package lifecycle
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/health/fault"
@@ -14,22 +13,14 @@ import (
 // call release unless there is an error, which wraps ErrBusy. mayWait is true if other commands may be ahead of it.
 func (r *Runner) admit(e *Execution) (mayWait bool, err error) {
 	j := e.job
-	now := time.Now()
-	var q *queue
-	if j.Timeout > 0 {
-		q = r.queues.of(j.Source.Instance, now)
-		if err := q.checkWait(j, now); err != nil {
-			return false, err
-		}
-	}
 	if err := r.limits.admit(j, e.accepted); err != nil {
 		e.releaseReserve = r.reserve.admit(j)
 		if e.releaseReserve == nil {
 			return false, err
 		}
 	}
-	if q != nil {
-		e.entry = q.join(j, now)
+	if j.Timeout > 0 {
+		e.entry = r.queues.join(j, time.Now())
 	}
 	return e.releaseReserve != nil || r.limits.commands.held[j.Source.Instance] > 1, nil
 }
@@ -48,10 +39,10 @@ func (r *Runner) release(e *Execution, ev registry.Event, err error) {
 	switch {
 	case errors.Is(err, ErrBusy):
 		how = expired
-	case !slices.Contains([]string{"timeout", "unreachable", CauseUnsent}, fault.Code(&ev)):
+	case fault.HasResponded(&ev):
 		how = served
 	}
-	e.entry.leave(how, time.Now())
+	r.queues.leave(e.entry, how, time.Now())
 }
 
 // EndTurn reports that the member is done with the command, so that the next one may run before this one's outcome is
@@ -62,7 +53,7 @@ func (e *Execution) EndTurn() {
 	}
 	e.runner.mu.Lock()
 	defer e.runner.mu.Unlock()
-	e.entry.leave(served, time.Now())
+	e.runner.queues.leave(e.entry, served, time.Now())
 }
 
 // TakeTurn is called by a QueuedTask whose turn has come. After an error, which wraps ErrBusy, the task must leave its
@@ -77,7 +68,7 @@ func (e *Execution) TakeTurn() error {
 	if !e.entry.mustYield(now) {
 		return nil
 	}
-	e.entry.leave(expired, now)
+	e.runner.queues.leave(e.entry, expired, now)
 	return fmt.Errorf("%w for %.256q, and a clear or a release of all pins would have expired behind this one",
 		ErrBusy, e.job.Source.Instance)
 }

@@ -124,6 +124,7 @@ func (s *Server) withRouteBody(w http.ResponseWriter, r *http.Request, rt Route,
 	}
 	reserved := &reservations{}
 	defer reserved.release()
+	defer func() { reserved.ticket.Return(admission.Inconclusive) }() // unless it has been returned already
 	text, err := s.readCommand(w, r, rt, reserved)
 	if err != nil {
 		return err
@@ -171,9 +172,13 @@ func (s *Server) admitBody(w http.ResponseWriter, r *http.Request, rt Route, res
 	connection := http.NewResponseController(w)
 	_ = connection.SetReadDeadline(time.Time{}) // Only a request without a connection has no deadlines.
 	cost := bodyCost(r.ContentLength)
-	release, err := s.bodies.acquire(ctx, rt.load, cost)
-	if errors.Is(err, errQueueFull) {
-		reserved.isOverflow = true
+	var release func()
+	err := rt.checkBacklog(q.Timeout())
+	if err == nil {
+		release, err = s.bodies.acquire(ctx, rt.load, cost)
+	}
+	if errors.Is(err, errQueueFull) || errors.Is(err, errBacklogTooLong) {
+		reserved.refusal = err
 		release, err = s.bodies.acquireOverflow(ctx, cost)
 	}
 	_ = connection.SetReadDeadline(time.Now().Add(s.BodyTimeout))

@@ -191,7 +191,7 @@ func TestAdmission_BoundsDirectProposals(t *testing.T) {
 			})
 		}
 		committed := make(chan struct{})
-		for range maxProposing {
+		for range maxSlots {
 			go func() {
 				_ = post(func(r *http.Request) {
 					<-committed

@@ -1,7 +1,9 @@
 package replica
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"sync"
@@ -23,12 +25,12 @@ import (
 const (
 	// maxLagToRefuse is the staleness up to which a replica trusts itself to recognize a retry.
 	maxLagToRefuse = time.Second
-	// minDecoderWait is how long a command with a shorter timeout may wait for a decoder, so that a burst passes.
-	minDecoderWait = time.Second
-	// maxProposing limits the commands of a route that the leader proposes directly, such as the coordinator's pins.
-	// Further ones would time out on the way to the log, and hold up the cache events there.
-	maxProposing = 256
-	// followerProposalWeight is how many of those one counts for on a follower, which has few connections for them.
+	// minTurnWait is how long a command with a shorter timeout may wait in awaitTurn, so that a burst passes.
+	minTurnWait = time.Second
+	// maxSlots limits the commands of a route that are on their way to the log; see awaitSlot. Further ones would time
+	// out on that way, and hold up the cache events there.
+	maxSlots = 256
+	// followerProposalWeight is how many slots a direct proposal takes on a follower, which has few connections.
 	followerProposalWeight = 4
 )
 
@@ -36,10 +38,10 @@ const (
 type routeLoad struct {
 	queuedBodies atomic.Int64 // see bodyBudget
 	backlog      admission.Backlog
-	proposing    *semaphore.Weighted
+	slots        *semaphore.Weighted
 }
 
-func newRouteLoad() *routeLoad { return &routeLoad{proposing: semaphore.NewWeighted(maxProposing)} }
+func newRouteLoad() *routeLoad { return &routeLoad{slots: semaphore.NewWeighted(maxSlots)} }
 
 // decodeCommand validates the body of a command when its turn has come, unless it is refused first. It adds what the
 // command holds from then on to reserved.
@@ -51,18 +53,20 @@ func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved 
 		return validBody{}, err
 	}
 	command := admission.Scan(rt.Path, rt.Targets, text)
-	command.Timeout = rest.QueryOf(r).Timeout()
+	timeout := rest.QueryOf(r).Timeout()
 	var err error
 	hasPriority := rt.HasPriority != nil && len(text) <= shortBody && rt.HasPriority(text)
 	if hasPriority {
-		command = admission.Command{} // If the leader refuses it, that says nothing about the route's other commands.
+		command = command.WithPriority()
+		err = s.enterWindow(rt, command, timeout, reserved)
 	} else {
-		err = s.awaitTurn(r, rt, command, reserved)
+		err = s.awaitTurn(r, rt, command, timeout, reserved)
 	}
-	if hasPriority || err != nil && s.mayBeRetry(r, command.EventID) {
+	if hasPriority && err == nil || err != nil && s.mayBeRetry(r, command.EventID) {
 		err = s.opts.Planes.decoders.Acquire(r.Context())
 	}
 	if err != nil {
+		reserved.ticket.Return(outcomeOfError(nil, err))
 		rest.RecycleBody(text)
 		return validBody{}, err
 	}
@@ -73,51 +77,84 @@ func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved 
 }
 
 // awaitTurn waits until a command has a decoder, which the caller must release, or refuses it.
-func (s *Server) awaitTurn(r *http.Request, rt Route, command admission.Command, reserved *reservations) error {
-	if reserved.isOverflow {
-		return s.refuse(rt, errQueueFull)
+func (s *Server) awaitTurn(r *http.Request, rt Route, command admission.Command, timeout time.Duration,
+	reserved *reservations) error {
+	if err := s.enterWindow(rt, command, timeout, reserved); err != nil {
+		return err
+	}
+	if err := cmp.Or(reserved.refusal, rt.checkBacklog(timeout)); err != nil {
+		if errors.Is(err, errBacklogTooLong) {
+			reserved.ticket.Return(admission.Late)
+		}
+		return s.refuse(rt, err)
 	}
 	hasRoom := rt.load.backlog.Enter()
-	reserved.add(rt.load.backlog.Leave)
+	wasPassedOn := false
+	reserved.add(func() { rt.load.backlog.Leave(wasPassedOn) })
 	if !hasRoom {
 		return s.refuse(rt, fmt.Errorf("%d other commands of this kind are waiting", admission.MaxBacklog))
 	}
-	if rt.Mutate == nil {
-		if err := s.awaitProposing(r.Context(), rt, reserved); err != nil {
-			return err
-		}
+	ctx := r.Context()
+	if timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, remainingTime(r, max(timeout, minTurnWait)))
+		defer cancel()
 	}
-	return s.awaitDecoder(r, rt, command)
-}
-
-// awaitProposing waits until a command that this replica proposes directly may start.
-func (s *Server) awaitProposing(ctx context.Context, rt Route, reserved *reservations) error {
-	weight := int64(followerProposalWeight)
-	if s.opts.Node.IsLeader() {
-		weight = 1
+	err := s.awaitSlot(ctx, rt, timeout, reserved)
+	if err == nil {
+		err = s.awaitDecoder(ctx, command)
 	}
-	wait, cancel := context.WithTimeout(ctx, DefaultHold)
-	defer cancel()
-	if rt.load.proposing.Acquire(wait, weight) == nil {
-		reserved.endProposing = sync.OnceFunc(func() { rt.load.proposing.Release(weight) })
-		reserved.add(reserved.endProposing)
-		return nil
-	}
-	if ctx.Err() != nil {
-		return ctx.Err()
+	wasPassedOn = err == nil
+	if !errors.Is(err, context.DeadlineExceeded) || r.Context().Err() != nil {
+		return err
 	}
 	if _, hasLeader := s.opts.Node.Leader(); !hasLeader {
 		return cluster.ErrNoLeader
 	}
-	return s.refuse(rt, fmt.Errorf("other commands of this kind have kept it waiting for %s", DefaultHold))
+	return s.refuse(rt, errors.New("other commands have kept it waiting for too long"))
+}
+
+var errBacklogTooLong = errors.New("the other commands of this kind would keep it waiting for too long")
+
+// checkBacklog refuses a command with a timeout that awaitTurn would probably refuse after its wait. Otherwise, a flood
+// would pile up for a whole timeout, and its thousands of connections would delay Raft's heartbeats.
+func (rt Route) checkBacklog(timeout time.Duration) error {
+	if rt.QueueTimeout > 0 && timeout > 0 &&
+		rt.load.backlog.Wait(int(rt.load.queuedBodies.Load())) > max(timeout, minTurnWait) {
+		return errBacklogTooLong
+	}
+	return nil
+}
+
+// awaitSlot waits until a command may be passed on to the leader, if this replica proposes it directly, or if it has a
+// timeout. The latter must not be decoded only to expire while it waits for a connection.
+func (s *Server) awaitSlot(ctx context.Context, rt Route, timeout time.Duration, reserved *reservations) error {
+	weight := int64(1)
+	switch {
+	case rt.Mutate == nil:
+		if !s.opts.Node.IsLeader() {
+			weight = followerProposalWeight
+		}
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, DefaultHold)
+		defer cancel()
+	case rt.QueueTimeout == 0 || timeout == 0:
+		return nil
+	}
+	if err := rt.load.slots.Acquire(ctx, weight); err != nil {
+		return err
+	}
+	reserved.releaseSlot = sync.OnceFunc(func() { rt.load.slots.Release(weight) })
+	reserved.add(reserved.releaseSlot)
+	return nil
 }
 
 // awaitDecoder waits for a decoder. It refuses a command whose queue is full, or fills up during the wait.
-func (s *Server) awaitDecoder(r *http.Request, rt Route, command admission.Command) error {
+func (s *Server) awaitDecoder(ctx context.Context, command admission.Command) error {
 	decoders := s.opts.Planes.decoders
 	verdict, throttle := s.throttles.Check(command)
 	if verdict != admission.Refused {
-		if err := s.acquireDecoder(r, rt, command.Timeout); err != nil {
+		if err := decoders.Acquire(ctx); err != nil {
 			return err
 		}
 		if verdict == admission.Unthrottled {
@@ -130,23 +167,6 @@ func (s *Server) awaitDecoder(r *http.Request, rt Route, command admission.Comma
 	}
 	refusal := notAdmitted(fmt.Errorf("too many commands are waiting for %s", command.Member))
 	return &share.FullError{Err: refusal, Throttle: throttle}
-}
-
-// acquireDecoder waits for a decoder, but refuses a command once its timeout, if it has one, has passed.
-func (s *Server) acquireDecoder(r *http.Request, rt Route, timeout time.Duration) error {
-	if timeout == 0 {
-		return s.opts.Planes.decoders.Acquire(r.Context())
-	}
-	wait := remainingTime(r, max(timeout, minDecoderWait))
-	ctx, cancel := context.WithTimeout(r.Context(), wait)
-	defer cancel()
-	if s.opts.Planes.decoders.Acquire(ctx) == nil {
-		return nil
-	}
-	if err := r.Context().Err(); err != nil {
-		return err
-	}
-	return s.refuse(rt, fmt.Errorf("other commands have kept it waiting for %s", wait))
 }
 
 // mayBeRetry reports whether a request may repeat an operation that has been started. id is the client's, or "".

@@ -4,22 +4,27 @@ import (
 	"encoding/json"
 	"hash/maphash"
 	"slices"
-	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// Command is what a request reveals without being decoded. The zero Command is never throttled.
+// Command is what a body reveals without being decoded. The zero Command is never throttled.
 type Command struct {
 	// EventID is the client's operation ID, or "".
 	EventID string
 	// Member is the JSON text of the first field that names a member, shortened for messages.
 	Member string
-	// Timeout is the request's timeout parameter, or 0. The caller of Scan sets it.
-	Timeout time.Duration
 	// queue is the same for the commands of one route that name the same members in the same spelling.
 	queue uint64
 	size  int
+}
+
+// WithPriority returns the command in a queue of its own, which a flood of the route's other commands does not affect.
+func (c Command) WithPriority() Command {
+	if c.queue != 0 {
+		c.queue = ^c.queue
+	}
+	return c
 }
 
 const maxMemberText = 256

@@ -4,17 +4,15 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"strings"
 
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
-// headerThrottle carries a share.Throttle in the leader's response to a forwarded command. A MaxTimeout precedes the
-// rest, so that a replica that does not know it ignores the header, instead of throttling all commands.
+// headerThrottle carries a share.Throttle in the leader's response to a forwarded command. Releases before 0.15.0
+// neither send nor read it.
 const (
 	headerThrottle = "Kvctrl-Throttle"
 	throttleFormat = "duration-ns=%d interval-ns=%d by-length=%t"
-	timeoutFormat  = "max-timeout-ns=%d "
 )
 
 // ThrottleOf returns the throttle of a refusal, or zero for any other error.
@@ -27,14 +25,9 @@ func ThrottleOf(err error) share.Throttle {
 
 // WriteHeader adds a throttle to the response for another replica, unless it is zero.
 func WriteHeader(header http.Header, t share.Throttle) {
-	if t.Duration <= 0 {
-		return
+	if t.Duration > 0 {
+		header.Set(headerThrottle, fmt.Sprintf(throttleFormat, t.Duration, t.Interval, t.IsByLength))
 	}
-	text := fmt.Sprintf(throttleFormat, t.Duration, t.Interval, t.IsByLength)
-	if t.MaxTimeout > 0 {
-		text = fmt.Sprintf(timeoutFormat, t.MaxTimeout) + text
-	}
-	header.Set(headerThrottle, text)
 }
 
 // ReadHeader returns the throttle in the leader's response, or zero.
@@ -42,9 +35,6 @@ func ReadHeader(header http.Header) (t share.Throttle) {
 	text := header.Get(headerThrottle)
 	if text == "" {
 		return t
-	}
-	if _, err := fmt.Sscanf(text, timeoutFormat, &t.MaxTimeout); err == nil {
-		_, text, _ = strings.Cut(text, " ")
 	}
 	if _, err := fmt.Sscanf(text, throttleFormat, &t.Duration, &t.Interval, &t.IsByLength); err != nil {
 		return share.Throttle{}

@@ -25,19 +25,6 @@ type throttle struct {
 	refusedSize int
 	minSize     int  // Shorter bodies are exempt.
 	hasRefused  bool // since until was set
-	// coversDefault is true if the refused command had no timeout of its own. Only the leader knows the default.
-	coversDefault bool
-}
-
-// exempts reports whether the leader may accept a command although it has refused another for the same queue.
-func (t *throttle) exempts(c Command) bool {
-	switch {
-	case t.latest.MaxTimeout == 0:
-		return c.size < t.minSize
-	case c.Timeout == 0:
-		return !t.coversDefault
-	}
-	return c.Timeout > t.latest.MaxTimeout
 }
 
 // isOver reports whether the throttle has ended. One that has refused commands is loosened instead, as long as they
@@ -104,8 +91,6 @@ func (t *Throttles) Record(c Command, leader share.Throttle) {
 		latest:      leader,
 		refusedSize: c.size,
 		minSize:     min(current.minSize, minSize),
-
-		coversDefault: c.Timeout == 0,
 	}
 }
 
@@ -127,7 +112,7 @@ func (t *Throttles) Check(c Command) (Verdict, share.Throttle) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	current := t.byQueue[c.queue]
-	if current == nil || current.isOver(now) || current.exempts(c) {
+	if current == nil || current.isOver(now) || c.size < current.minSize {
 		return Unthrottled, share.Throttle{}
 	}
 	if !now.Before(current.until) {
@@ -139,7 +124,6 @@ func (t *Throttles) Check(c Command) (Verdict, share.Throttle) {
 			Duration:   current.latest.Duration,
 			Interval:   current.interval(c),
 			IsByLength: current.minSize > 0,
-			MaxTimeout: current.latest.MaxTimeout,
 		}
 	}
 	current.next = now.Add(current.interval(c))

@@ -37,12 +37,24 @@ func Code(command *registry.Event) string {
 	return command.Cause
 }
 
+// Unsent is the cause of a command that was not sent, because of the log or earlier commands.
+const Unsent = "unsent"
+
+// HasResponded reports whether the member of a command that has ended has responded to it, even if with an error.
+func HasResponded(command *registry.Event) bool {
+	switch Code(command) {
+	case "timeout", "unreachable", "interrupted", Unsent:
+		return false
+	}
+	return true
+}
+
 // Party is who is at fault.
 type Party int
 
 const (
-	// Nobody means that the members may be healthy. The request, the cluster or a passing condition is the reason.
-	Nobody Party = iota
+	// None means that the members may be healthy. The request, the cluster or a passing condition is the reason.
+	None Party = iota
 	// Source is the member that the command was for.
 	Source
 	// Destination is the member to which a move goes.
@@ -58,7 +70,7 @@ var parties = map[string]struct{ command, move Party }{
 	"no_effect":    {Source, Source},
 	"disagree":     {Source, Source},
 	"partial":      {Source, Source},
-	"timeout":      {Source, Nobody}, // A source may be waiting for its destination. Package timeouts names both.
+	"timeout":      {Source, None}, // A source may be waiting for its destination. Package timeouts names both.
 	"no_room":      {Source, Destination},
 
 	SourceNoRoom:           {move: Source},
@@ -72,12 +84,12 @@ var parties = map[string]struct{ command, move Party }{
 	"no_location":    {},
 	"compressed":     {},
 	"engine_serving": {},
-	"unsent":         {},
+	Unsent:           {},
 	"interrupted":    {},
 }
 
 // Of returns the party at fault for a command that has not succeeded. isListed is false for the causes of a command
-// that became impossible while it waited, such as unknown_instance, for which nobody is at fault.
+// that became impossible while it waited, such as unknown_instance, for which no member is at fault.
 func Of(command *registry.Event) (_ Party, isListed bool) {
 	party, isListed := parties[command.Cause]
 	if command.Dest.Instance != "" {

@@ -5,8 +5,7 @@ import "time"
 // MaxThrottle is the longest Throttle.Duration. Two of them fit into the Retry-After of a refusal.
 const MaxThrottle = 500 * time.Millisecond
 
-// FullError refuses a command because the open commands of its member have used up their share, or would keep it
-// waiting for too long.
+// FullError refuses a command because the open commands of its member have used up their share.
 type FullError struct {
 	Err      error
 	Throttle Throttle
@@ -23,8 +22,6 @@ type Throttle struct {
 	Interval time.Duration
 	// IsByLength is true if the share of tokens is used up, so that a shorter prompt may still fit.
 	IsByLength bool
-	// MaxTimeout is set if the queue has room, but is too long for commands with a timeout of up to this.
-	MaxTimeout time.Duration
 }
 
 // Queue is the open commands that a refused one would have joined.
