@@ -13,7 +13,8 @@ TEXT = """
 
 Two mock engines with {ranks} ranks each report their cache events and answer at once, so the figures omit the work of a real engine.
 kvctrl runs as three replicas, and both the client and the engines connect to a follower. It runs with `--unsafe-commands`,
-because the source stores a prompt in every round, and would count as serving. The systems take turns, and each figure is the median of {rounds} requests.{notes}
+because the source stores a prompt in every round, and would count as serving. The systems take turns, and each figure
+is the median of {rounds} requests.{notes}
 
 | Request | Tokens | LMCache | kvctrl | Ratio to LMCache |
 |---|---|---|---|---|
