@@ -103,7 +103,7 @@ func (n *Node) close(ctx context.Context) error {
 			return runUntil(ctx, n.resources.committed.Close)
 		})
 	}
-	if companions := n.opts.Sidecars; companions != nil {
+	if companions := n.opts.Companions; companions != nil {
 		step("prefix store", storeCloseTimeout, func(ctx context.Context) error {
 			return runUntil(ctx, companions.Release)
 		})

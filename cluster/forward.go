@@ -96,13 +96,13 @@ func decodeApplied(b []byte) (Applied, error) {
 	return Applied{Index: binary.BigEndian.Uint64(b), Result: result}, err
 }
 
-// AskLeader sends a small request to one of the leader's PeerHandlers and returns the
+// CallLeader sends a small request to one of the leader's PeerHandlers and returns the
 // response. It does not wait for a leader.
 //
 // Errors: ErrIsLeader if this replica leads, ErrNoLeader, ErrUnreachable (nothing was
 // sent), ErrStopped, and *PeerError for a response other than 200. After any other error,
 // the leader may have handled the request. Requests must therefore be safe to repeat.
-func (n *Node) AskLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
+func (n *Node) CallLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
 	if err := n.enter(); err != nil {
 		return nil, err
 	}
@@ -127,7 +127,7 @@ const MaxForwardedRequests = peer.MaxForwardConns
 // leader. It uses only the path and the query of the URL, and does not wait for a leader. A request fails if the leader
 // changes, or is lost and found again, before the response arrives.
 //
-// Errors: as AskLeader, except that every response is returned, whatever its status.
+// Errors: as CallLeader, except that every response is returned, whatever its status.
 func (n *Node) LeaderTransport() http.RoundTripper { return leaderTransport{n} }
 
 type leaderTransport struct{ n *Node }

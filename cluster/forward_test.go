@@ -73,7 +73,7 @@ func TestSubmit_SameOnEveryReplica(t *testing.T) {
 		wantEqual(t, "Forwarded.Applied", forwarded.Applied, 2)
 		wantEqual(t, "Forwarded.Seconds.Count", forwarded.Seconds.Count, 2)
 		wantEqual(t, "Forwarded.Unknown", forwarded.Unknown, 0)
-		wantAtLeast(t, "Forwarded.Refused", forwarded.Refused, 2)
+		wantAtLeast(t, "Forwarded.Rejected", forwarded.Rejected, 2)
 		wantAtLeast(t, "PeerRequests of the leader", leader.Counters().PeerRequests, 4)
 
 		mustClose(t, follower)
@@ -235,9 +235,9 @@ func TestAppliedEncoding(t *testing.T) {
 	}
 }
 
-// TestAskLeader tests that AskLeader and LeaderTransport deliver a follower's request to the leader's handler, and
+// TestCallLeader tests that CallLeader and LeaderTransport deliver a follower's request to the leader's handler, and
 // return ErrIsLeader on the leader itself.
-func TestAskLeader(t *testing.T) {
+func TestCallLeader(t *testing.T) {
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		b, _ := io.ReadAll(r.Body)
 		if strings.HasSuffix(r.URL.Path, "/fail") {
@@ -255,15 +255,15 @@ func TestAskLeader(t *testing.T) {
 		c.waitConverged()
 		leader, follower, ctx := c.waitLeader(), c.followers()[0], testContext(t)
 
-		body, err := follower.AskLeader(ctx, "/rest/echo", []byte("body"))
+		body, err := follower.CallLeader(ctx, "/rest/echo", []byte("body"))
 		testutil.Must(t, err)
 		wantEqual(t, "response", string(body), "POST /rest/echo body")
-		_, err = follower.AskLeader(ctx, "/rest/fail", nil)
+		_, err = follower.CallLeader(ctx, "/rest/fail", nil)
 		e, ok := errors.AsType[*PeerError](err)
 		if !ok || e.Status != http.StatusTeapot || e.Code != "tea" || e.Detail != "no" {
 			t.Errorf("got %v, want a PeerError with the handler's status, code and detail", err)
 		}
-		_, err = leader.AskLeader(ctx, "/rest/echo", nil)
+		_, err = leader.CallLeader(ctx, "/rest/echo", nil)
 		wantError(t, "AskLeader on the leader", err, ErrIsLeader)
 
 		req, err := http.NewRequestWithContext(ctx, "DELETE", "http://any/rest/x?y=z", strings.NewReader("body"))
@@ -309,7 +309,7 @@ func TestLeaderTransport_LeaderIsolated(t *testing.T) {
 		waitUntil(t, "no leader", func() bool { _, ok := follower.Leader(); return !ok })
 		_, err = follower.LeaderTransport().RoundTrip(r)
 		wantError(t, "RoundTrip", err, ErrNoLeader)
-		_, err = follower.AskLeader(t.Context(), "/rest/move", nil)
+		_, err = follower.CallLeader(t.Context(), "/rest/move", nil)
 		wantError(t, "AskLeader", err, ErrNoLeader)
 		c.heal()
 		c.waitConverged()

@@ -142,9 +142,9 @@ func (n *Node) offeredHistory() disk.EntryID {
 // transportNode implements raftnet.Node, whose comments describe the methods. It keeps them out of Node's API.
 type transportNode struct{ node *Node }
 
-func (t transportNode) Term() uint64                { return t.node.Term() }
-func (t transportNode) Heard(p raftnet.CommitPoint) { t.node.handleCommitPoint(p) }
-func (t transportNode) CheckState() error           { return t.node.monitor.CheckState() }
+func (t transportNode) Term() uint64                            { return t.node.Term() }
+func (t transportNode) HandleCommitPoint(p raftnet.CommitPoint) { t.node.handleCommitPoint(p) }
+func (t transportNode) CheckState() error                       { return t.node.monitor.CheckState() }
 
 func (t transportNode) HasMember(id raft.ServerID) bool {
 	if !t.node.started.Load() {

@@ -43,20 +43,20 @@ func (n *Node) recoverQuorum(conf *raft.Config) error {
 // which replaces its whole state.
 type recoveryMachine struct {
 	StateMachine
-	refused error
+	rejected error
 }
 
 func (m *recoveryMachine) Apply(log *raft.Log) any {
 	result := m.StateMachine.ApplyBatch([]*raft.Log{log})[0]
-	if err := fsm.Refusal(result); err != nil && m.refused == nil {
-		m.refused = fmt.Errorf("entry %d: %w", log.Index, err)
+	if err := fsm.Rejection(result); err != nil && m.rejected == nil {
+		m.rejected = fmt.Errorf("entry %d: %w", log.Index, err)
 	}
 	return result
 }
 
 func (m *recoveryMachine) Snapshot() (raft.FSMSnapshot, error) {
-	if m.refused != nil {
-		return nil, m.refused
+	if m.rejected != nil {
+		return nil, m.rejected
 	}
 	m.AbortReplace() // the log ends here, and the rest of the backup with it
 	return m.StateMachine.Snapshot()

@@ -131,7 +131,7 @@ type refusingFSM struct {
 func (f *refusingFSM) ApplyBatch(logs []*raft.Log) []any {
 	out := f.fakeFSM.ApplyBatch(logs)
 	if i := slices.IndexFunc(logs, func(l *raft.Log) bool { return bytes.Equal(l.Data, []byte(f.command)) }); i >= 0 {
-		out[i] = &fsm.RefusedError{}
+		out[i] = &fsm.RejectedError{}
 	}
 	return out
 }

@@ -331,7 +331,7 @@ func TestProposalError(t *testing.T) {
 		c := newProposalCounters()
 		c.count(proposalError(tt.err, tt.index), 0)
 		got := map[string]uint64{
-			"applied": c.seconds.Snapshot().Count, "refused": c.refused.Load(), "unknown": c.unknown.Load(),
+			"applied": c.seconds.Snapshot().Count, "refused": c.rejected.Load(), "unknown": c.unknown.Load(),
 		}
 		want := map[string]uint64{"applied": 0, "refused": 0, "unknown": 0}
 		want[tt.want] = 1
@@ -348,7 +348,7 @@ func TestNode_NotStarted(t *testing.T) {
 	ctx := context.Background()
 	_, submitErr := n.Submit(ctx, []byte("entry"))
 	_, proposeErr := n.Propose(ctx, []byte("entry"))
-	_, askErr := n.AskLeader(ctx, "/ingest/heard", nil)
+	_, askErr := n.CallLeader(ctx, "/ingest/heard", nil)
 	_, joinErr := n.Join(ctx, JoinRequest{})
 	_, readErr := n.Read(ctx, Read{})
 	body := &closeRecorder{Reader: strings.NewReader("x")}

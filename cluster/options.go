@@ -185,9 +185,9 @@ type Options struct {
 	// SaveDiverged stores the snapshot of a diverged state before a repair replaces it, and returns the file's path.
 	// Optional.
 	SaveDiverged func(snapshot io.Reader) (path string, err error)
-	// Sidecars is the store in the data directory that the companion files of local snapshots may refer to.
+	// Companions is the store in the data directory that the companion files of local snapshots may refer to.
 	// Optional.
-	Sidecars companion.Store
+	Companions companion.Store
 	// StoreTimeout is how long a call to the log store may take before the disk is
 	// considered dead. Default 10 s.
 	StoreTimeout time.Duration

@@ -78,7 +78,7 @@ func TestPeerTLS_Cluster(t *testing.T) {
 	plaintext := startPeerPort(t, "n9", realClusterID, peer.TCP{}, "127.0.0.1:0")
 	_, err := plaintext.Call(testContext(t), peer.Target{Addr: leader.PeerAddr()}, "/", nil)
 	wantError(t, "call without TLS", err, ErrUnreachable)
-	waitUntil(t, "the refusal is counted", func() bool { return leader.Counters().PeerConnectionsRefused > 0 })
+	waitUntil(t, "the refusal is counted", func() bool { return leader.Counters().PeerConnectionsRejected > 0 })
 
 	// On a busy machine, a transfer can take longer than Raft allows.
 	waitFor(t, "the transfer succeeds", func() error { return c.waitLeader().Transfer(testContext(t), follower.id) })

@@ -59,8 +59,8 @@ func (c *simCluster) wantExcluded(clone *simReplica) {
 	}
 }
 
-// wantRefused checks that a clone has stopped with an error that says what to do.
-func (c *simCluster) wantRefused(clone *simReplica) {
+// wantRejected checks that a clone has stopped with an error that says what to do.
+func (c *simCluster) wantRejected(clone *simReplica) {
 	c.t.Helper()
 	if clone.node() != nil {
 		c.t.Fatalf("clone at %s: got running (Ready: %v), want stopped", clone.hostname, clone.node().Ready())
@@ -142,7 +142,7 @@ func TestSim_CloneIsNotTheMember(t *testing.T) {
 					c.waitConverged()
 					waitFor(t, "the original is ready", original.node().Ready)
 					for _, clone := range clones {
-						c.wantRefused(clone)
+						c.wantRejected(clone)
 					}
 				})
 			})
@@ -207,7 +207,7 @@ func TestSim_MovedReplicaIsNotAClone(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				c.wantExcluded(old)
 				if tt.moving == 1 { // Otherwise it cannot reach a majority to confirm that it is a clone.
-					c.wantRefused(old)
+					c.wantRejected(old)
 				}
 				for _, node := range c.nodes() {
 					wantError(t, "Ready of "+node.id, node.Ready(), nil)

@@ -187,7 +187,7 @@ func TestSim_OutdatedCopiesDoNotOutvoteTheSurvivor(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		for _, r := range copies {
-			c.wantRefused(r)
+			c.wantRejected(r)
 		}
 		c.load.verify(survivor)
 	})

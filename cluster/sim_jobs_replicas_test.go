@@ -66,7 +66,7 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	const tokenMemory = 1 << 20
 	// The feed gives the prefix store the hash function with which it verifies parents.
 	_, err := feed.New(feed.Options{
-		Directory: p.Directory, HashAlgorithm: tokens.Blake3, TextMemory: tokenMemory,
+		Directory: p.Directory, HashAlgorithm: tokens.Blake3, TokenMemory: tokenMemory,
 	})
 	if err != nil {
 		panic(err)
@@ -79,7 +79,7 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	coordinator, err := coordinator.New(coordinator.Options{
 		Coordinator: coordinator.Coordinator{
 			CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
-			Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
+			Eviction: servers.Eviction{Interval: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 		},
 		Node: p.Node, State: p.State, Directory: p.Directory, DataDir: dataDir, Logger: p.Logger,
 		Simulation: &coordinator.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},

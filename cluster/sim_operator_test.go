@@ -95,7 +95,7 @@ func (o *mpOperator) toggleDrain(s *mpServer) {
 	if previous.Event != "" {
 		mark = directory.CopyMark{}
 	}
-	entry := mpfsm.EncodeCopyMark(s.id, server.Lease, previous.Event, mark)
+	entry := mpfsm.EncodeCopyMark(s.id, server.RegistrationID, previous.Event, mark)
 	marked, err := mpfsm.DecodeCopyMark(o.fleet.submit(o.rand, entry))
 	isWronglyMarked := marked && !registered
 	if err != nil || isWronglyMarked {

@@ -33,8 +33,8 @@ func init() {
 		commander := servers.NewCommander(servers.Options{Log: log, Leader: log, Clock: log.Clock(), Directory: d})
 		tasks := slices.DeleteFunc(commander.LeaderTasks(),
 			func(t cluster.LeaderTask) bool { return t.Name != "leases" })
-		healer := repair.New(repair.Options{Log: log, Clock: log.Clock(), Directory: d, Servers: simServers{f}})
-		return append(tasks, healer.LeaderTask())
+		repairer := repair.New(repair.Options{Log: log, Clock: log.Clock(), Directory: d, Servers: simServers{f}})
+		return append(tasks, repairer.LeaderTask())
 	}
 }
 

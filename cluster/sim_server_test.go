@@ -109,7 +109,7 @@ func (s *mpServer) clearL1() {
 func (s *mpServer) clock() registry.Micros { return now() - s.clockLag }
 
 func (s *mpServer) register() {
-	r := directory.Registration{ID: s.id, IP: s.id, HTTPPort: 8080, Lease: s.rand.Uint64(), At: now()}
+	r := directory.Registration{ID: s.id, IP: s.id, HTTPPort: 8080, RegistrationID: s.rand.Uint64(), At: now()}
 	result, err := mpfsm.DecodeRegistered(s.fleet.submit(s.rand, mpfsm.EncodeRegister(r, 256)))
 	if err != nil || result.Bound != 0 || result.Full {
 		s.fleet.c.history.failf("register %s: got %+v, %v, want success", s.id, result, err)
@@ -178,7 +178,7 @@ func (f *mpFleet) randomDirectory(r *rand.Rand) *directory.Directory {
 
 func (s *mpServer) deregister() {
 	server, _ := s.fleet.randomDirectory(s.rand).Server(s.id)
-	s.fleet.submit(s.rand, mpfsm.EncodeDeregister(s.id, server.Lease, now()))
+	s.fleet.submit(s.rand, mpfsm.EncodeDeregister(s.id, server.RegistrationID, now()))
 	s.fleet.submit(s.rand, mpfsm.EncodeDeregister(s.id, 0, now())) // in case that registration ID was stale
 }
 
@@ -196,7 +196,7 @@ func (s *mpServer) expire() {
 		at += 2 * hourInMicros
 	}
 	s.expired = true
-	s.fleet.submit(s.rand, mpfsm.EncodeExpire([]uint64{server.Lease}, reporters, at))
+	s.fleet.submit(s.rand, mpfsm.EncodeExpire([]uint64{server.RegistrationID}, reporters, at))
 }
 
 // mpBatch is an event batch, with the copies that it changes and their new size.

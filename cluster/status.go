@@ -147,36 +147,36 @@ func (n *Node) newestSnapshotEntry() disk.EntryID {
 
 // Counters are totals since the start and some current values, for metrics.
 type Counters struct {
-	Applied, Refused, Unknown uint64             // proposals by outcome
-	CommitSeconds             histogram.Snapshot // from proposal to applied, for applied entries
-	Forwarded                 Forwarded
-	InFlight                  int // outstanding proposals, at most Options.MaxInFlight
-	StoreCalls, StoreFailures uint64
-	StoreTime                 time.Duration // total time of appends
-	LogBytesSinceSnapshot     int64
-	FreeBytes                 int64              // free disk space, measured every second; 0 before
-	MinFreeBytes              int64              // with less, the node stops
-	SnapshotSeconds           histogram.Snapshot // duration of snapshots, those that were due and requested ones
-	SnapshotFailures          uint64             // snapshots that could not be written
-	SnapshotError             string             // why the snapshot that is due cannot be written, or ""
-	PeerTLSError              string             // why the changed TLS files cannot be loaded, or ""
-	PeerCertificateEnd        time.Time          // when the certificate in use or a CA expires; zero without TLS
-	PeerCertificateWarning    certexpiry.Warning
-	PeerConnectionsRefused    uint64 // accepted on the peer port and closed before they were used
-	PeerDialsRefused          uint64 // dials of this replica that other replicas refused
-	PeerRequests, PeerBusy    uint64 // requests from other replicas; connections rejected at the limit
+	Applied, Rejected, Unknown uint64             // proposals by outcome
+	CommitSeconds              histogram.Snapshot // from proposal to applied, for applied entries
+	Forwarded                  Forwarded
+	InFlight                   int // outstanding proposals, at most Options.MaxInFlight
+	StoreCalls, StoreFailures  uint64
+	StoreTime                  time.Duration // total time of appends
+	LogBytesSinceSnapshot      int64
+	FreeBytes                  int64              // free disk space, measured every second; 0 before
+	MinFreeBytes               int64              // with less, the node stops
+	SnapshotSeconds            histogram.Snapshot // duration of snapshots, those that were due and requested ones
+	SnapshotFailures           uint64             // snapshots that could not be written
+	SnapshotError              string             // why the snapshot that is due cannot be written, or ""
+	PeerTLSError               string             // why the changed TLS files cannot be loaded, or ""
+	PeerCertificateEnd         time.Time          // when the certificate in use or a CA expires; zero without TLS
+	PeerCertificateWarning     certexpiry.Warning
+	PeerConnectionsRejected    uint64 // accepted on the peer port and closed before they were used
+	PeerDialsRejected          uint64 // dials of this replica that other replicas refused
+	PeerRequests, PeerBusy     uint64 // requests from other replicas; connections rejected at the limit
 }
 
 // Forwarded counts the attempts of Submit to propose at another replica.
 type Forwarded struct {
-	Applied, Refused, Unknown uint64
-	Seconds                   histogram.Snapshot // for applied entries
+	Applied, Rejected, Unknown uint64
+	Seconds                    histogram.Snapshot // for applied entries
 }
 
 // proposalCounters counts proposals by outcome.
 type proposalCounters struct {
-	refused, unknown atomic.Uint64
-	seconds          *histogram.Histogram // for applied entries
+	rejected, unknown atomic.Uint64
+	seconds           *histogram.Histogram // for applied entries
 }
 
 // newProposalCounters uses buckets from an fsync on a fast disk to calls that wait for an
@@ -195,13 +195,13 @@ func (c *proposalCounters) count(err error, took time.Duration) {
 	case errors.Is(err, ErrUnknownOutcome):
 		c.unknown.Add(1)
 	default:
-		c.refused.Add(1)
+		c.rejected.Add(1)
 	}
 }
 
 func (c *proposalCounters) snapshot() Forwarded {
 	s := c.seconds.Snapshot()
-	return Forwarded{Applied: s.Count, Refused: c.refused.Load(), Unknown: c.unknown.Load(), Seconds: s}
+	return Forwarded{Applied: s.Count, Rejected: c.rejected.Load(), Unknown: c.unknown.Load(), Seconds: s}
 }
 
 // Counters returns the node's counters.
@@ -213,23 +213,23 @@ func (n *Node) Counters() Counters {
 	_, bytes := n.logSinceSnapshot()
 	here := n.proposals.snapshot()
 	return Counters{
-		Applied: here.Applied, Refused: here.Refused, Unknown: here.Unknown, CommitSeconds: here.Seconds,
-		Forwarded:              n.forwards.snapshot(),
-		InFlight:               len(n.slots),
-		StoreCalls:             n.store.Calls.Load(),
-		StoreFailures:          n.store.Fails.Load(),
-		StoreTime:              time.Duration(n.store.Nanos.Load()),
-		LogBytesSinceSnapshot:  bytes,
-		FreeBytes:              n.freeBytes.Load(),
-		MinFreeBytes:           max(n.opts.MinFreeBytes, 0),
-		SnapshotSeconds:        n.snapshots.seconds.Snapshot(),
-		SnapshotFailures:       n.snapshots.failures.Load(),
-		SnapshotError:          n.snapshots.dueFailure(),
-		PeerTLSError:           n.port.TLSReloadError(),
-		PeerCertificateEnd:     expiry.End,
-		PeerCertificateWarning: expiry.Warning,
-		PeerConnectionsRefused: n.port.Refused.Load(),
-		PeerDialsRefused:       n.port.DialsRefused.Load(),
-		PeerRequests:           n.port.Requests.Load(), PeerBusy: n.port.Full.Load(),
+		Applied: here.Applied, Rejected: here.Rejected, Unknown: here.Unknown, CommitSeconds: here.Seconds,
+		Forwarded:               n.forwards.snapshot(),
+		InFlight:                len(n.slots),
+		StoreCalls:              n.store.Calls.Load(),
+		StoreFailures:           n.store.Fails.Load(),
+		StoreTime:               time.Duration(n.store.Nanos.Load()),
+		LogBytesSinceSnapshot:   bytes,
+		FreeBytes:               n.freeBytes.Load(),
+		MinFreeBytes:            max(n.opts.MinFreeBytes, 0),
+		SnapshotSeconds:         n.snapshots.seconds.Snapshot(),
+		SnapshotFailures:        n.snapshots.failures.Load(),
+		SnapshotError:           n.snapshots.dueFailure(),
+		PeerTLSError:            n.port.TLSReloadError(),
+		PeerCertificateEnd:      expiry.End,
+		PeerCertificateWarning:  expiry.Warning,
+		PeerConnectionsRejected: n.port.Rejected.Load(),
+		PeerDialsRejected:       n.port.DialsRejected.Load(),
+		PeerRequests:            n.port.Requests.Load(), PeerBusy: n.port.Full.Load(),
 	}
 }

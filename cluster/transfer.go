@@ -95,7 +95,7 @@ func (n *Node) transferError(err error, to string) error {
 // watchTransfer stops the node if raft has refused every entry because of a transfer for
 // more than four election timeouts. No transfer takes longer than two.
 func (n *Node) watchTransfer(err error) {
-	w := &n.transferRefused
+	w := &n.transferRejected
 	w.Lock()
 	defer w.Unlock()
 	switch {

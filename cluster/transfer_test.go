@@ -146,9 +146,9 @@ func TestTransferWatchdog_ResetByEachTransfer(t *testing.T) {
 		leader := c.waitLeader()
 		leader.watchTransfer(raft.ErrLeadershipTransferInProgress)
 		testutil.Must(t, leader.Transfer(t.Context(), ""))
-		leader.transferRefused.Lock()
-		defer leader.transferRefused.Unlock()
-		if since := leader.transferRefused.since; !since.IsZero() {
+		leader.transferRejected.Lock()
+		defer leader.transferRejected.Unlock()
+		if since := leader.transferRejected.since; !since.IsZero() {
 			t.Errorf("watchdog start time: got %v, want zero", since)
 		}
 	})

@@ -36,7 +36,7 @@ type Plane struct {
 	tracker    *liveness.Tracker
 	outbox     *outbox.Outbox
 	commander  *servers.Commander
-	healer     *repair.Healer
+	repairer   *repair.Repairer
 	rest       *api.Server     // set by Assemble
 	eraser     *erasure.Eraser // nil in a simulation without a data directory
 	kafka      *kafka.Consumer // nil if events arrive over HTTP
@@ -89,7 +89,7 @@ func New(o Options) (*Plane, error) {
 		Clock: o.Node.Clock(), Logger: o.Logger.Named("outbox"),
 	})
 	p.commander = servers.NewCommander(commands)
-	p.healer = repair.New(repair.Options{
+	p.repairer = repair.New(repair.Options{
 		Log: o.Node, Directory: o.Directory, Servers: p.client, L1Servers: p.client, NoPrefetch: o.NoPrefetch,
 		Clock: o.Node.Clock(), Panics: o.Panics, Logger: o.Logger.Named("healing"),
 	})
@@ -99,7 +99,7 @@ func New(o Options) (*Plane, error) {
 		return client.CleanPrefetches(ctx, p.client, o.Directory.Server)
 	})
 	p.serve(p.servePrefixes)
-	p.lead(p.tracker.LeaderTask(), p.healer.LeaderTask())
+	p.lead(p.tracker.LeaderTask(), p.repairer.LeaderTask())
 	p.lead(p.commander.LeaderTasks()...)
 	p.parts.PeerHandlers["/coordinator/"] = p.tracker.PeerHandler()
 	p.parts.PeerHandlers["/storage/"] = p.commander.StorageHandler()
@@ -193,8 +193,8 @@ func (p *Plane) apiOptions(a api.Options) api.Options {
 	a.Directory = o.Directory
 	a.Addr = o.Addr
 	a.IdleTimeout = max(o.KeepAlive, 2*time.Minute)
-	a.Heard = p.tracker.RecordHeartbeat
-	a.Silence = p.tracker.HeartbeatAges
+	a.RecordHeartbeat = p.tracker.RecordHeartbeat
+	a.HeartbeatAges = p.tracker.HeartbeatAges
 	a.Outbox = p.outbox
 	a.Commander = p.commander
 	a.Servers = p.client
@@ -207,10 +207,10 @@ func (p *Plane) apiOptions(a api.Options) api.Options {
 	a.NoPrefetch = o.NoPrefetch
 	a.DiscardsTokenIDs = o.TokenMemory <= 0
 	a.Logger = o.Logger.Named("coordinator")
-	a.Loops = map[string]*loopstats.Loop{"health": &p.tracker.Checks, "healing": &p.healer.Passes}
+	a.Loops = map[string]*loopstats.Loop{"health": &p.tracker.Checks, "healing": &p.repairer.Passes}
 	a.Kafka = p.kafka
 	if !o.NoEviction {
-		a.Loops["eviction"] = &p.commander.Looks
+		a.Loops["eviction"] = &p.commander.EvictionStats
 	}
 	if o.Simulation == nil {
 		a.Probe = p.prober.Result

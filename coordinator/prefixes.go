@@ -56,7 +56,7 @@ func (p *Plane) servePrefixes(ctx context.Context) error {
 func (p *Plane) prefixPeers() (peers []func(context.Context, []byte) ([]byte, error)) {
 	for _, id := range p.opts.Node.OtherMembers() {
 		peers = append(peers, func(ctx context.Context, request []byte) ([]byte, error) {
-			return p.opts.Node.AskMember(ctx, id, prefixesPath, request)
+			return p.opts.Node.CallMember(ctx, id, prefixesPath, request)
 		})
 	}
 	return peers

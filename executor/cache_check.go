@@ -125,7 +125,7 @@ func (e *Executor) checkCache(ctx context.Context, w registry.WorkerInfo, starte
 		return started
 	}
 	// Releases without health checks respond with an error too, but one that names the message.
-	failed := !started && code == CodeErrorAnswer && !strings.Contains(message, "HealthWorkerMsg")
+	failed := !started && code == CodeErrorResponse && !strings.Contains(message, "HealthWorkerMsg")
 	reg.SetCacheFailed(w.WorkerRef, failed)
 	return !failed
 }

@@ -89,7 +89,7 @@ func (c *connection) close() {
 	}
 }
 
-// ask is like Dialer.Ask.
+// ask is like Dialer.Request.
 func (c *connection) ask(ctx context.Context, request payload) (reply []byte, err error) {
 	defer func() {
 		if err != nil || c.dialer.isScarce() {

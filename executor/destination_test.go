@@ -77,7 +77,7 @@ func TestMove_ToASuspect(t *testing.T) {
 	b := registry.WorkerRef{Instance: "b"}
 	f.log.Commit(t,
 		fsm.EncodeLivenessReport(registry.LivenessReport{At: 2,
-			Heard: []registry.Heard{{WorkerRef: b, Any: 2, Heartbeat: 2}}}))
+			LastSeen: []registry.LastSeen{{WorkerRef: b, Any: 2, Heartbeat: 2}}}))
 	f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 3_600_000_000}))
 	if info, _ := f.log.Registry().Worker(b); info.Liveness != registry.Suspect {
 		t.Fatalf("got liveness %v, want suspect", info.Liveness)

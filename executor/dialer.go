@@ -17,16 +17,16 @@ import (
 // Dialer sends requests to workers. LMCache's in-process workers answer on a ZMQ REP
 // socket. Its next generation takes commands over HTTP, which can use the same interface.
 type Dialer interface {
-	// Ask sends one request to a worker and waits for the reply until ctx ends.
+	// Request sends one request to a worker and waits for the reply until ctx ends.
 	//
-	// At most once: Ask never sends a request twice, and a request that was not sent when
-	// Ask returns is never sent later.
+	// At most once: Request never sends a request twice, and a request that was not sent when
+	// Request returns is never sent later.
 	//
 	// Errors: errUnreachable proves that the worker did not get the request. After any
 	// other error it may have.
 	//
 	// Concurrency: may be called from any number of goroutines.
-	Ask(ctx context.Context, addr string, request []byte) ([]byte, error)
+	Request(ctx context.Context, addr string, request []byte) ([]byte, error)
 }
 
 // restartPollInterval is how often a request checks whether its worker has restarted.
@@ -50,8 +50,8 @@ func payloadOf(m lmcache.Message, prompt *lmcache.EncodedTokens, fence lmcache.F
 	return p
 }
 
-// ask is like Dialer.Ask. It returns errRestarted if another process replaces the worker, so that the queue does not
-// wait for the old one.
+// ask is like Dialer.Request. It returns errRestarted if another process replaces the worker, so that the queue does
+// not wait for the old one.
 func (e *Executor) ask(ctx context.Context, w process, conn *connection, request payload) (reply []byte, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -66,7 +66,7 @@ func (e *Executor) ask(ctx context.Context, w process, conn *connection, request
 	defer time.AfterFunc(restartPollInterval, watch).Stop()
 
 	if e.opts.Dialer != nil {
-		reply, err = e.opts.Dialer.Ask(ctx, w.addr, request.appendTo(nil))
+		reply, err = e.opts.Dialer.Request(ctx, w.addr, request.appendTo(nil))
 	} else {
 		reply, err = conn.ask(ctx, request)
 	}
@@ -76,7 +76,7 @@ func (e *Executor) ask(ctx context.Context, w process, conn *connection, request
 	return reply, err
 }
 
-// errUnreachable is returned by Dialer.Ask, together with the reason, if there was no
+// errUnreachable is returned by Dialer.Request, together with the reason, if there was no
 // connection on which to send.
 var errUnreachable = errors.New("no connection")
 
@@ -142,8 +142,8 @@ func (d *zmqDialer) limitUsage() limits.Usage {
 	return requests.Usage("worker_sockets", "requests to workers", int64(inUse), int64(cap(d.sockets)))
 }
 
-// Ask implements Dialer.
-func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
+// Request implements Dialer.
+func (d *zmqDialer) Request(ctx context.Context, addr string, request []byte) ([]byte, error) {
 	conn := d.connectionTo(addr)
 	defer conn.close()
 	return conn.ask(ctx, payload{func(dst []byte) []byte { return append(dst, request...) }, len(request)})

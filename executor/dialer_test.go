@@ -175,14 +175,14 @@ func TestDialer_ManyHungRequests(t *testing.T) {
 	defer cancel()
 	for range hungRequests {
 		failed := make(chan error, 1)
-		waiting.Go(func() { _, err := d.Ask(ctx, hung.peerURL(), request); failed <- err })
+		waiting.Go(func() { _, err := d.Request(ctx, hung.peerURL(), request); failed <- err })
 		select {
 		case <-hung.arrived:
 		case err := <-failed:
 			t.Fatalf("got %v, want the request to wait", err)
 		}
 	}
-	if _, err := d.Ask(ctx, healthy.peerURL(), request); err != nil {
+	if _, err := d.Request(ctx, healthy.peerURL(), request); err != nil {
 		t.Errorf("healthy worker: got %v, want a response", err)
 	}
 	if got := d.limitUsage().Used; got != hungRequests {

@@ -42,7 +42,7 @@ type Cause string
 
 const (
 	CauseWorkerError   Cause = "worker_error"   // a worker answered with an error
-	CauseBadAnswer     Cause = "bad_answer"     // a worker sent an invalid answer
+	CauseBadResponse   Cause = "bad_answer"     // a worker sent an invalid answer
 	CauseTimeout       Cause = "timeout"        // a worker did not answer in time
 	CauseUnreachable   Cause = "unreachable"    // no connection to a worker: nothing was sent to it
 	CauseNoLocation    Cause = "no_location"    // no worker of the instance has the location

@@ -117,10 +117,10 @@ type Options struct {
 	Progress Progress                  // default: commands poll the registry
 	KeysOf   KeysOf                    // default: moves are not confirmed by their destination
 	Dialer   Dialer                    // default: ZMQ REQ
-	// PeerAnswers returns nil if an engine's P2P port answers; see p2pport.Check, the default.
-	PeerAnswers func(ctx context.Context, url, command string) error
-	Logger      hclog.Logger
-	Panics      *panics.Guard // counts the panics of commands; may be nil
+	// PeerResponds returns nil if an engine's P2P port answers; see p2pport.Check, the default.
+	PeerResponds func(ctx context.Context, url, command string) error
+	Logger       hclog.Logger
+	Panics       *panics.Guard // counts the panics of commands; may be nil
 
 	// RequirePlugin refuses to move, clear or compress on an engine without the engine plugin.
 	RequirePlugin bool
@@ -143,8 +143,8 @@ type Options struct {
 }
 
 func (o Options) withDefaults() Options {
-	if o.PeerAnswers == nil {
-		o.PeerAnswers = p2pport.Check
+	if o.PeerResponds == nil {
+		o.PeerResponds = p2pport.Check
 	}
 	if o.Now == nil {
 		o.Now = o.Clock.Now

@@ -235,9 +235,9 @@ type hookedDialer struct {
 	hook func()
 }
 
-func (d hookedDialer) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
+func (d hookedDialer) Request(ctx context.Context, addr string, request []byte) ([]byte, error) {
 	d.hook()
-	return d.Dialer.Ask(ctx, addr, request)
+	return d.Dialer.Request(ctx, addr, request)
 }
 
 // A leader that is paused while it connects to a worker also confirms its leadership again.

@@ -79,7 +79,7 @@ func inVirtualTime(t *testing.T, o Options, test func(t *testing.T, f *fixture))
 	synctest.Test(t, func(t *testing.T) {
 		dialer := &fakeDialer{t: t}
 		o.Dialer = dialer
-		o.PeerAnswers = func(context.Context, string, string) error { return nil }
+		o.PeerResponds = func(context.Context, string, string) error { return nil }
 		f := newFixture(t, o)
 		f.dialer = dialer
 		test(t, f)

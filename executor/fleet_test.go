@@ -196,7 +196,7 @@ func withFleet(t *testing.T, name string, test func(t *testing.T, f *fleet)) {
 	t.Run(name, func(t *testing.T) {
 		inVirtualTime(t, Options{KeysOf: keysOf}, func(t *testing.T, base *fixture) {
 			f := newFleet(base, chunkSize, fixedTiming{})
-			f.exec.opts.Dialer, f.exec.opts.PeerAnswers = f, f.peerAnswers
+			f.exec.opts.Dialer, f.exec.opts.PeerResponds = f, f.peerAnswers
 			for _, name := range []string{"a", "b", "c", "old-a", "old-b", "plugin-a", "plugin-b", "plugin-c"} {
 				f.add(&engine{name: name}, 1)
 			}
@@ -486,7 +486,7 @@ func (f *fleet) rankAt(addr string) *rank {
 	return f.ranks[addr]
 }
 
-// peerAnswers is an Options.PeerAnswers.
+// peerAnswers is an Options.PeerResponds.
 func (f *fleet) peerAnswers(ctx context.Context, url, _ string) error {
 	if r := f.rankAt(url); r != nil {
 		return f.connect(ctx, r, "probe")
@@ -494,11 +494,11 @@ func (f *fleet) peerAnswers(ctx context.Context, url, _ string) error {
 	return nil
 }
 
-// Ask implements Dialer. It leaves other addresses to the fixture's scripted workers.
-func (f *fleet) Ask(ctx context.Context, addr string, message []byte) ([]byte, error) {
+// Request implements Dialer. It leaves other addresses to the fixture's scripted workers.
+func (f *fleet) Request(ctx context.Context, addr string, message []byte) ([]byte, error) {
 	r := f.rankAt(addr)
 	if r == nil {
-		return f.dialer.Ask(ctx, addr, message)
+		return f.dialer.Request(ctx, addr, message)
 	}
 	asked := time.Now()
 	msg, err := lmcache.Decode(message)

@@ -12,18 +12,18 @@ import (
 
 // Codes of a health check that got no health answer. The first three are LMCache's.
 const (
-	CodeErrorAnswer   = -1001 // the worker sent ErrorMsg
-	CodeOtherAnswer   = -1002 // the worker sent another message
-	CodeBadAnswer     = -1003 // the answer could not be decoded
+	CodeErrorResponse = -1001 // the worker sent ErrorMsg
+	CodeOtherResponse = -1002 // the worker sent another message
+	CodeBadResponse   = -1003 // the answer could not be decoded
 	CodeNotAnswering  = -1004 // ours: no answer within the deadline
 	CodeNotReached    = -1005 // ours: no connection, or the address is another worker's or from a backup
-	CodeNotAsked      = -1006 // ours: busy with an earlier command for the whole deadline
+	CodeNotSent       = -1006 // ours: busy with an earlier command for the whole deadline
 	maxHealthDeadline = 10 * time.Second
 )
 
 // isResponse reports whether a health check's code comes from a response of the worker.
 func isResponse(code int64) bool {
-	return code != CodeNotAnswering && code != CodeNotReached && code != CodeNotAsked
+	return code != CodeNotAnswering && code != CodeNotReached && code != CodeNotSent
 }
 
 // WorkerHealth is the result of a worker's own check: 0 for healthy, -1 for unhealthy, or
@@ -57,7 +57,7 @@ func (e *Executor) Health(ctx context.Context, instance string, deadline time.Du
 }
 
 // healthOf checks one worker, with a request whose ID starts with idPrefix. message is the worker's text for
-// CodeErrorAnswer.
+// CodeErrorResponse.
 func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix string) (code int64, message string) {
 	if w.Unverified {
 		return CodeNotReached, ""
@@ -68,7 +68,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 		select {
 		case <-place.first:
 		case <-ctx.Done():
-			return CodeNotAsked, ""
+			return CodeNotSent, ""
 		}
 		if now, ok := e.opts.Registry().Worker(w.WorkerRef); ok && !now.Unverified { // It may have restarted.
 			w = now
@@ -83,7 +83,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 	}
 	m, err := lmcache.Decode(reply)
 	if err != nil {
-		return CodeBadAnswer, ""
+		return CodeBadResponse, ""
 	}
 	switch m := m.(type) {
 	case *lmcache.HealthWorkerRetMsg:
@@ -92,9 +92,9 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 		if isFenced(m.Error) {
 			return CodeNotReached, ""
 		}
-		return CodeErrorAnswer, m.Error
+		return CodeErrorResponse, m.Error
 	}
-	return CodeOtherAnswer, ""
+	return CodeOtherResponse, ""
 }
 
 func (e *Executor) askForHealth(ctx context.Context, w registry.WorkerInfo, idPrefix string,

@@ -32,7 +32,7 @@ func TestHealth_Codes(t *testing.T) {
 			}
 			codes = append(codes, h.Code)
 		}
-		want := []int64{0, -1, CodeErrorAnswer, CodeOtherAnswer, CodeBadAnswer, CodeNotAnswering, CodeNotReached}
+		want := []int64{0, -1, CodeErrorResponse, CodeOtherResponse, CodeBadResponse, CodeNotAnswering, CodeNotReached}
 		if diff := cmp.Diff(want, codes); diff != "" {
 			t.Errorf("codes (-want +got):\n%s", diff)
 		}

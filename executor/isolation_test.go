@@ -109,9 +109,9 @@ func TestSuspectDestination_GetsShortCheck(t *testing.T) {
 
 // missHeartbeats lets two minutes pass after an engine's last heartbeat, which makes it suspect.
 func (f *fleet) missHeartbeats(name string) {
-	last := registry.Heard{WorkerRef: workerRef(name, 0), Any: clockMicros(), Heartbeat: clockMicros()}
+	last := registry.LastSeen{WorkerRef: workerRef(name, 0), Any: clockMicros(), Heartbeat: clockMicros()}
 	time.Sleep(2 * time.Minute)
-	report := registry.LivenessReport{At: clockMicros(), Heard: []registry.Heard{last}}
+	report := registry.LivenessReport{At: clockMicros(), LastSeen: []registry.LastSeen{last}}
 	f.log.Commit(f.t, fsm.EncodeLivenessReport(report))
 }
 
@@ -140,7 +140,7 @@ func TestHungDestination_StaysKnown(t *testing.T) {
 			f.store("a", cpu, key1)
 			f.locked(func() { f.engines["b"].pause(dropsPackets) })
 			if dropsPackets {
-				f.exec.opts.PeerAnswers = func(ctx context.Context, _, _ string) error {
+				f.exec.opts.PeerResponds = func(ctx context.Context, _, _ string) error {
 					backoff.Sleep(ctx, 127*time.Second) // as long as Linux tries to connect
 					return syscall.ETIMEDOUT
 				}

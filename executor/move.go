@@ -94,7 +94,7 @@ func (m *move) run(ctx context.Context) registry.EventFinish {
 	m.addCaveats() // warnings about the move's side effects
 	m.markMoved()  // unmodified
 	err := m.begin()
-	if err != nil && !errors.Is(err, lifecycle.ErrEffectsRefused) { // The limit on marks does not stop a move.
+	if err != nil && !errors.Is(err, lifecycle.ErrEffectsRejected) { // The limit on marks does not stop a move.
 		return m.failUnrecorded(err)
 	}
 

@@ -314,8 +314,8 @@ func TestMove_DistrustsSuspectWorker(t *testing.T) {
 		f.store("a", disk, key1)
 		f.admit("b", 0, cpu, key1) // It has evicted the chunk since.
 		now := clockMicros()
-		heard := []registry.Heard{{WorkerRef: workerRef("b", 0), Any: now, Heartbeat: now}}
-		f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: now, Heard: heard}))
+		heard := []registry.LastSeen{{WorkerRef: workerRef("b", 0), Any: now, Heartbeat: now}}
+		f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: now, LastSeen: heard}))
 		anHourLater := now + registry.Micros(time.Hour.Microseconds())
 		f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: anHourLater}))
 		f.wantDone(copyFromDisk("a", "b", oneChunk), oneChunk)

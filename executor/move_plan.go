@@ -90,12 +90,12 @@ func decideMove(f moveFacts) movePlan {
 		return plan(sendNothing, "the index already lists the prompt on the destination, and another transfer "+
 			"could hang the source")
 	case loadLeaks && !f.loadedByMove && f.sourceRoom.shortfall() > 0:
-		return f.sourceRoom.refusal(fault.SourceNoRoom)
+		return f.sourceRoom.rejection(fault.SourceNoRoom)
 	case !f.sourcePlugin && f.crowdsTransfer:
 		return movePlan{strategy: refuse, cause: fault.SourceNoRoom, reason: "a transfer to the source is running, " +
 			"which would hang if the prompt became unevictable there; send the move again when that has ended"}
 	case !f.destPlugin && f.destRoom.shortfall() > 0:
-		return f.destRoom.refusal(CauseNoRoom)
+		return f.destRoom.rejection(CauseNoRoom)
 	case !f.deletes:
 		return plan(copyOnly, "a copy was requested")
 	case f.tooShort:
@@ -155,8 +155,8 @@ func reasonToKeep(f transferFacts) string {
 	return ""
 }
 
-// refusal returns the plan for a move that does not fit. An unmodified engine would wait for the memory forever.
-func (r room) refusal(cause Cause) movePlan {
+// rejection returns the plan for a move that does not fit. An unmodified engine would wait for the memory forever.
+func (r room) rejection(cause Cause) movePlan {
 	advice := "restart it, because pins or other moves have filled its cache"
 	if r.free > 0 {
 		advice = fmt.Sprintf("move at most %d tokens, or restart it if pins or earlier moves have filled its cache",

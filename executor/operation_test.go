@@ -11,7 +11,7 @@ import (
 
 type panickingDialer struct{}
 
-func (panickingDialer) Ask(context.Context, string, []byte) ([]byte, error) { panic("planted bug") }
+func (panickingDialer) Request(context.Context, string, []byte) ([]byte, error) { panic("planted bug") }
 
 // A panic interrupts one command, and leaves its workers available.
 func TestDo_Panic(t *testing.T) {
@@ -22,7 +22,7 @@ func TestDo_Panic(t *testing.T) {
 			}
 		},
 		"in a request": func(o *Options) { o.Dialer = panickingDialer{} },
-		"in a probe":   func(o *Options) { o.PeerAnswers = nil },
+		"in a probe":   func(o *Options) { o.PeerResponds = nil },
 	} {
 		withFleet(t, name, func(t *testing.T, f *fleet) {
 			f.store("a", cpu, 4)

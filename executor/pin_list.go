@@ -111,7 +111,7 @@ func (e *Executor) askForPins(ctx context.Context, w registry.WorkerInfo, conn *
 	}
 	m, err := lmcache.Decode(reply)
 	if err != nil {
-		return fail(CauseBadAnswer, "sent a response that cannot be decoded: %v", err)
+		return fail(CauseBadResponse, "sent a response that cannot be decoded: %v", err)
 	}
 	switch m := m.(type) {
 	case *lmcache.ErrorMsg:
@@ -119,11 +119,11 @@ func (e *Executor) askForPins(ctx context.Context, w registry.WorkerInfo, conn *
 	case *lmcache.PinWorkerRetMsg:
 		page, err := pluginwire.ParsePinPage(m.Pins, request)
 		if err != nil {
-			return fail(CauseBadAnswer, "sent an invalid response: %v", err)
+			return fail(CauseBadResponse, "sent an invalid response: %v", err)
 		}
 		return page, nil
 	}
-	return fail(CauseBadAnswer, "responded with %s, want PinWorkerRetMsg", m.Type())
+	return fail(CauseBadResponse, "responded with %s, want PinWorkerRetMsg", m.Type())
 }
 
 // mergeRanks combines the pins that one operation has made on several ranks. pins must be in the order of their ranks.

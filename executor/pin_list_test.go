@@ -21,7 +21,7 @@ import (
 // pinLister is a Dialer for the two ranks of engine "a". If it returns nil, the rank does not respond.
 type pinLister func(rank int, request pluginwire.ListPins) lmcache.Message
 
-func (l pinLister) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
+func (l pinLister) Request(ctx context.Context, addr string, request []byte) ([]byte, error) {
 	m, err := lmcache.Decode(request)
 	if err != nil {
 		return nil, err

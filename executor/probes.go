@@ -110,7 +110,7 @@ func (e *Executor) probeLocked(w registry.WorkerInfo, kind probeKind, maxAge tim
 	started := &probe{probeKey: key, worker: w, done: make(chan struct{}), retry: make(chan struct{}, 1),
 		ticked: now, attempted: now, wanted: now}
 	if w.Liveness == registry.Suspect {
-		started.earlier = max(e.opts.Now().Sub(time.UnixMicro(int64(w.LastHeard))), 0)
+		started.earlier = max(e.opts.Now().Sub(time.UnixMicro(int64(w.LastSeen))), 0)
 	}
 	p.latest[key] = started
 	term := p.term
@@ -167,7 +167,7 @@ func (e *Executor) runProbe(term context.Context, pr *probe) {
 func (e *Executor) attemptProbe(ctx context.Context, pr *probe) {
 	result := sync.OnceValue(func() error {
 		if pr.kind == greeting {
-			return e.opts.PeerAnswers(ctx, *pr.worker.PeerInitURL, pr.addr)
+			return e.opts.PeerResponds(ctx, *pr.worker.PeerInitURL, pr.addr)
 		}
 		// Any response will do. The term makes the plugin reject what an earlier leader may still have on its way.
 		_, err := e.askForHealth(ctx, pr.worker, "Check", e.term.Load())

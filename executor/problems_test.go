@@ -95,7 +95,7 @@ func TestProblems_NameTheEngineAtFault(t *testing.T) {
 					f.startEngine("plugin-b", replyTokens(4))
 					const closedPort = "127.0.0.1:99"
 					f.register("dead", 0, 99, closedPort)
-					f.exec.opts.PeerAnswers = func(_ context.Context, url, _ string) error {
+					f.exec.opts.PeerResponds = func(_ context.Context, url, _ string) error {
 						if url == closedPort {
 							return syscall.ECONNREFUSED
 						}

@@ -11,23 +11,23 @@ import (
 // After a restore, a worker gets no requests until it sends a heartbeat, or any message if it never sends heartbeats.
 func TestRestore_WorkerGetsNothingUntilItContactsTheCluster(t *testing.T) {
 	ref := registry.WorkerRef{Instance: "i"}
-	message := registry.Heard{WorkerRef: ref, Any: 5}
-	heartbeat := registry.Heard{WorkerRef: ref, Any: 5, Heartbeat: 5}
+	message := registry.LastSeen{WorkerRef: ref, Any: 5}
+	heartbeat := registry.LastSeen{WorkerRef: ref, Any: 5, Heartbeat: 5}
 	for name, tt := range map[string]struct {
-		before, after []registry.Heard
+		before, after []registry.LastSeen
 		wantVerified  bool
 	}{
 		"no contact":                           {nil, nil, false},
-		"heartbeat":                            {[]registry.Heard{heartbeat}, []registry.Heard{heartbeat}, true},
-		"event of a worker with heartbeats":    {[]registry.Heard{heartbeat}, []registry.Heard{message}, false},
-		"event of a worker without heartbeats": {nil, []registry.Heard{message}, true},
+		"heartbeat":                            {[]registry.LastSeen{heartbeat}, []registry.LastSeen{heartbeat}, true},
+		"event of a worker with heartbeats":    {[]registry.LastSeen{heartbeat}, []registry.LastSeen{message}, false},
+		"event of a worker without heartbeats": {nil, []registry.LastSeen{message}, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
 				worker := f.startEngine("i", replyTokens(7))[0]
-				f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: tt.before}))
+				f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, LastSeen: tt.before}))
 				f.log.Commit(t, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: 5}))
-				f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: tt.after}))
+				f.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, LastSeen: tt.after}))
 
 				_, err := f.exec.Do(t.Context(), clearOf("i"))
 				if tt.wantVerified {

@@ -49,7 +49,7 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	began := e.opts.Now()
 	request := payloadOf(t.msg, cmp.Or(t.prompt, op.prompt), fenceOf(t.source, e.term.Load()))
 	reply, err := op.ask(ctx, t.worker, request)
-	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
+	e.stats.responseTimes.Observe(e.opts.Now().Sub(began).Seconds())
 	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
 	if err == nil {
 		a.parseReply(t.msg, reply)
@@ -158,7 +158,7 @@ func finishOf(c *Command, answers []workerResult) (f registry.EventFinish) {
 
 // severity orders the causes, with the most severe last. A timeout outranks definite failures, because the worker may
 // still execute the command.
-var severity = []Cause{CauseWorkerError, CauseBadAnswer, CauseFenced, CauseUnreachable, CauseTimeout}
+var severity = []Cause{CauseWorkerError, CauseBadResponse, CauseFenced, CauseUnreachable, CauseTimeout}
 
 func stateOf(c Cause) registry.EventState {
 	switch c {
@@ -183,7 +183,7 @@ func reports(answers []workerResult) string {
 func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 	m, err := lmcache.Decode(reply)
 	if err != nil {
-		a.cause = CauseBadAnswer
+		a.cause = CauseBadResponse
 		a.Error = fmt.Sprintf("sent a response that cannot be decoded: %v", err)
 		return
 	}
@@ -211,10 +211,10 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 	switch {
 	case m.Type() != want:
 		a.NumTokens = 0
-		a.cause = CauseBadAnswer
+		a.cause = CauseBadResponse
 		a.Error = fmt.Sprintf("responded with %s, want %s", m.Type(), want)
 	case a.NumTokens < 0:
-		a.cause = CauseBadAnswer
+		a.cause = CauseBadResponse
 		a.Error = fmt.Sprintf("responded with a token count of %d", a.NumTokens)
 		a.NumTokens = 0
 	}

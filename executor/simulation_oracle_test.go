@@ -477,7 +477,7 @@ func (o *oracle) checkStatus(i int) {
 		isGuilty := slices.ContainsFunc(o.commands, func(c *simCommand) bool {
 			isInvolved := c.Source.Instance == name || c.Dest.Instance == name
 			hasFailed := c.err != nil && !c.accepted.IsZero() && !c.ended.After(now.at)
-			if !isInvolved || !hasFailed || c.wasRefusedByPort() {
+			if !isInvolved || !hasFailed || c.wasRejectedByPort() {
 				return false
 			}
 			return o.wasSilent(name, c.submitted, c.ended, justNow/10)
@@ -515,8 +515,8 @@ func (o *oracle) checkHungEnginesAreNamed(now statusSample, c *simCommand) {
 	}
 }
 
-// wasRefusedByPort reports whether a command has failed only because the ports of one of its engines were closed.
-func (c *simCommand) wasRefusedByPort() bool {
+// wasRejectedByPort reports whether a command has failed only because the ports of one of its engines were closed.
+func (c *simCommand) wasRejectedByPort() bool {
 	isOther := func(fault string) bool { return !strings.HasSuffix(fault, "connection refused") }
 	return !slices.ContainsFunc(strings.Split(c.event.Detail, "; "), isOther)
 }

@@ -282,7 +282,7 @@ func simulate(t *testing.T, seed uint64) *simulation {
 // elect starts a term on a new executor, which knows only the replicated state.
 func (s *simulation) elect(term uint64) {
 	e, err := New(Options{Log: simLog{s.log, s}, Registry: s.log.Registry, Progress: s.log,
-		KeysOf: keysOfSize(simChunk), Dialer: s.fleet, PeerAnswers: s.peerAnswers})
+		KeysOf: keysOfSize(simChunk), Dialer: s.fleet, PeerResponds: s.peerAnswers})
 	if err != nil {
 		s.t.Fatal(err)
 	}

@@ -19,9 +19,9 @@ type Stats struct {
 	Finished map[Outcome]int64 // by kind and outcome
 	// Commands are the seconds from the creation of a command to its end in the log, for
 	// commands that were created and ended here.
-	Commands map[registry.CommandKind]histogram.Snapshot
-	Answers  histogram.Snapshot // seconds until a worker answered or the wait ended
-	Limits   []limits.Usage     // of open commands and of sockets
+	Commands      map[registry.CommandKind]histogram.Snapshot
+	ResponseTimes histogram.Snapshot // seconds until a worker answered or the wait ended
+	Limits        []limits.Usage     // of open commands and of sockets
 }
 
 // Outcome is a kind of command and how it ended: an event state, "refused" if nothing was
@@ -32,8 +32,8 @@ type Outcome struct {
 }
 
 type counters struct {
-	answers  *histogram.Histogram
-	commands map[registry.CommandKind]*histogram.Histogram // of every kind; never written after newCounters
+	responseTimes *histogram.Histogram
+	commands      map[registry.CommandKind]*histogram.Histogram // of every kind; never written after newCounters
 
 	mu       sync.Mutex
 	finishes map[Outcome]int64
@@ -42,9 +42,9 @@ type counters struct {
 func newCounters() *counters {
 	c := &counters{
 		// From a worker's usual answer time (2 to 10 ms) to the default deadline.
-		answers:  histogram.New(.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60),
-		commands: map[registry.CommandKind]*histogram.Histogram{},
-		finishes: map[Outcome]int64{},
+		responseTimes: histogram.New(.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60),
+		commands:      map[registry.CommandKind]*histogram.Histogram{},
+		finishes:      map[Outcome]int64{},
 	}
 	for kind := range eventIDPrefixes {
 		// From a worker's answer and two commits to the default deadline twice: once
@@ -90,7 +90,7 @@ func (e *Executor) lastRegistered(instance string) (at registry.Micros, isRegist
 // Stats returns the current counters.
 func (e *Executor) Stats() Stats {
 	c := e.stats
-	s := Stats{Open: e.commands.InFlight(), Answers: c.answers.Snapshot(),
+	s := Stats{Open: e.commands.InFlight(), ResponseTimes: c.responseTimes.Snapshot(),
 		Limits:   append(e.commands.LimitUsage(), e.zmq.limitUsage()),
 		Commands: make(map[registry.CommandKind]histogram.Snapshot, len(c.commands))}
 	for kind, h := range c.commands {

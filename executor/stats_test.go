@@ -51,7 +51,7 @@ func TestStats_Latencies(t *testing.T) {
 		h.Buckets[2.5] != 1 || h.Buckets[5] != 2 {
 		t.Errorf("got command durations %+v, want one 0.02 s and one 3 s", h)
 	}
-	h := s.Answers
+	h := s.ResponseTimes
 	if h.Count != 2 || h.Sum != 3.02 || h.Buckets[.01] != 0 || h.Buckets[.025] != 1 || h.Buckets[5] != 2 {
 		t.Errorf("got reply durations %+v, want one 0.02 s and one 3 s", h)
 	}

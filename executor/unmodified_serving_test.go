@@ -28,7 +28,7 @@ func (f *fleet) keepServing(name string) {
 	time.Sleep(servingTime + time.Second)
 }
 
-func (f *fleet) wantRefusedAsServing(c Command) {
+func (f *fleet) wantRejectedAsServing(c Command) {
 	f.t.Helper()
 	ev, err := f.do(c)
 	refusal, ok := errors.AsType[*PlanError](err)
@@ -59,8 +59,8 @@ func TestServing_SparesRequests(t *testing.T) {
 	withFleet(t, "clear and compress are refused", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, key1, key2)
 		f.keepServing("a")
-		f.wantRefusedAsServing(clearOf("a"))
-		f.wantRefusedAsServing(compressOf("a", twoChunks))
+		f.wantRejectedAsServing(clearOf("a"))
+		f.wantRejectedAsServing(compressOf("a", twoChunks))
 		f.engines["a"].wantCommands(t)
 	})
 	withFleet(t, "a move becomes a copy", func(t *testing.T, f *fleet) {
@@ -86,7 +86,7 @@ func TestServing_SparesRequests(t *testing.T) {
 		f.serveFor("a", time.Hour, 3*time.Second)
 		time.Sleep(servingTime + watchTime)
 		for range 10 {
-			f.wantRefusedAsServing(clearOf("a"))
+			f.wantRejectedAsServing(clearOf("a"))
 			time.Sleep(700 * time.Millisecond)
 		}
 	})
@@ -94,13 +94,13 @@ func TestServing_SparesRequests(t *testing.T) {
 		f.keepServing("a")
 		c := clearOf("a")
 		c.Deadline = lastRequestLag / 2
-		f.wantRefusedAsServing(c)
+		f.wantRejectedAsServing(c)
 	})
 	withFleet(t, "a new leader knows", func(t *testing.T, f *fleet) {
 		f.keepServing("a")
 		f.stepDown()
 		f.lead(2)
-		f.wantRefusedAsServing(clearOf("a"))
+		f.wantRejectedAsServing(clearOf("a"))
 	})
 	withFleet(t, "queued commands watch together", func(t *testing.T, f *fleet) {
 		f.keepServing("a")
@@ -109,7 +109,7 @@ func TestServing_SparesRequests(t *testing.T) {
 		for range 20 {
 			last = f.detach(clearOf("a"))
 		}
-		f.wantRefusedAsServing(last)
+		f.wantRejectedAsServing(last)
 		if took := time.Since(began); took > 2*lastRequestLag {
 			t.Errorf("got all refusals after %s, want them after one watch", took)
 		}

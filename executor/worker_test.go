@@ -117,8 +117,8 @@ type fakeDialer struct {
 	workers []*worker
 }
 
-// Ask implements Dialer.
-func (d *fakeDialer) Ask(ctx context.Context, addr string, command []byte) ([]byte, error) {
+// Request implements Dialer.
+func (d *fakeDialer) Request(ctx context.Context, addr string, command []byte) ([]byte, error) {
 	for _, w := range d.workers {
 		if addr == w.peerURL() {
 			if reply := w.handle(d.t, command); reply != nil {

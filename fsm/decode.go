@@ -35,7 +35,7 @@ type Deregistration struct {
 }
 
 // Decode reads an entry. The result shares no memory with it. The error is a
-// *RefusedError.
+// *RejectedError.
 func Decode(entry []byte) (Entry, error) {
 	var d decoder
 	_, value, r := d.read(entry, registry.NewestLevel)
@@ -51,12 +51,12 @@ func Decode(entry []byte) (Entry, error) {
 
 // Check returns an error if an FSM of this build would refuse the entry. A leader calls
 // it before it proposes, because an entry that is refused after it has been committed
-// stops every replica. The error is a *RefusedError.
+// stops every replica. The error is a *RejectedError.
 //
 // Check refuses all plane entries. Use FSM.Check for those.
 func Check(entry []byte) error { return (&decoder{}).check(entry, registry.NewestLevel) }
 
-// check returns a *RefusedError if the entry is invalid or requires a format level above level.
+// check returns a *RejectedError if the entry is invalid or requires a format level above level.
 func (d *decoder) check(entry []byte, level int) error {
 	if _, _, r := d.read(entry, level); r != nil {
 		return r.withEntry(0, entry)
@@ -98,7 +98,7 @@ func (d *decoder) specFor(env envelope) entrySpec {
 // read validates an entry for a cluster at the given format level, and decodes its body. For a worker batch, value
 // is the *codec.Reader of the validated body, from which the caller decodes one record at a time. For an unknown
 // ignorable type, value is nil.
-func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *RefusedError) {
+func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *RejectedError) {
 	body, r := unseal(entry)
 	if r != nil {
 		return spec, nil, r
@@ -130,7 +130,7 @@ func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *R
 	default:
 		value = spec.decode(d, body, env.version)
 		body.End()
-		r = refusalOf(body)
+		r = rejectionOf(body)
 	}
 	return spec, value, r
 }

@@ -33,7 +33,7 @@
 //   - anything else: nil
 //
 // An error means that the registry refused the entry, as it does on every replica, or
-// that this replica has stopped (a *RefusedError).
+// that this replica has stopped (a *RejectedError).
 //
 // When a replica forwards a batch to the leader, the leader returns the result as bytes:
 // see AppendResult and DecodeResult.

@@ -106,7 +106,7 @@ func (e envelope) isPlaneEntry() bool { return e.typ >= TypePlane && e.typ < Typ
 
 // unseal checks an entry's size and checksum, and returns a reader for its body. The reader's
 // offsets count from the entry's first byte.
-func unseal(entry []byte) (*codec.Reader, *RefusedError) {
+func unseal(entry []byte) (*codec.Reader, *RejectedError) {
 	if len(entry) < headerSize+trailerSize {
 		return nil, refuse(damaged, "%d bytes, an entry has at least %d", len(entry), headerSize+trailerSize)
 	}

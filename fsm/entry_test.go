@@ -23,14 +23,14 @@ func reseal(entry []byte, change func(body []byte) []byte) []byte {
 }
 
 // decodeError returns the error with which Decode rejects an entry, or nil. It checks that Check agrees.
-func decodeError(t testing.TB, entry []byte) *RefusedError {
+func decodeError(t testing.TB, entry []byte) *RejectedError {
 	t.Helper()
 	_, err := Decode(entry)
 	checkErr := Check(entry)
 	if fmt.Sprint(err) != fmt.Sprint(checkErr) {
 		t.Errorf("Check() = %v, want %v, as from Decode", checkErr, err)
 	}
-	var refused *RefusedError
+	var refused *RejectedError
 	if err != nil && !errors.As(err, &refused) {
 		t.Fatalf("got error %T (%v), want a *RefusedError", err, err)
 	}
@@ -125,7 +125,7 @@ func invalidBodies() []invalidEntry {
 	create := EncodeCreateEvent(registry.EventCreate{ID: "e", Kind: registry.CommandClear})
 	run := EncodeRunEvent(registry.EventRun{ID: "e"})
 	member := EncodeSetMember(registry.Member{NodeID: "n1"})
-	liveness := EncodeLivenessReport(registry.LivenessReport{Heard: []registry.Heard{{WorkerRef: workerA}}})
+	liveness := EncodeLivenessReport(registry.LivenessReport{LastSeen: []registry.LastSeen{{WorkerRef: workerA}}})
 	hasHeartbeatOffset := len(liveness) - trailerSize - 2 // Only the count of expired workers follows.
 
 	paddedVarint := []byte{0x82, 0x00}
@@ -382,7 +382,7 @@ func TestEncode_EmptyAndExtreme(t *testing.T) {
 		{},
 		{
 			At:          math.MinInt64,
-			Heard:       []registry.Heard{{Any: math.MaxInt64, Heartbeat: math.MinInt64}},
+			LastSeen:    []registry.LastSeen{{Any: math.MaxInt64, Heartbeat: math.MinInt64}},
 			SyncTimeout: math.MinInt64,
 		},
 	} {

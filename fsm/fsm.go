@@ -27,7 +27,7 @@ type Options struct {
 	Registry registry.Options // if Memory is nil, large tables are outside of Go's heap
 	Planes   []Plane          // in ascending order of their numbers
 	Logger   hclog.Logger     // nil: silent
-	// OnFatal is called once, with a *RefusedError, when the FSM has stopped for good.
+	// OnFatal is called once, with a *RejectedError, when the FSM has stopped for good.
 	// The process should report the error and exit. OnFatal runs on raft's FSM goroutine
 	// and must not wait for raft.
 	OnFatal func(error)
@@ -48,7 +48,7 @@ type FSM struct {
 
 	// Used only by raft's FSM goroutine.
 	dec     decoder
-	failure *RefusedError // the error that stopped the FSM; nil while it runs
+	failure *RejectedError // the error that stopped the FSM; nil while it runs
 
 	// mu is held while an entry is applied and index advances to it, so a goroutine that holds mu never sees a
 	// partly applied entry. Only raft's FSM goroutine writes the fields below. Lock order: mu before the registry's
@@ -101,7 +101,7 @@ func (f *FSM) Term() uint64 {
 	return f.term
 }
 
-// WaitApplied returns nil once Applied has reached the index, a *RefusedError when
+// WaitApplied returns nil once Applied has reached the index, a *RejectedError when
 // the FSM has stopped below it, or the context's cause.
 func (f *FSM) WaitApplied(ctx context.Context, index uint64) error {
 	return f.applied.Wait(ctx, index)
@@ -165,7 +165,7 @@ func (f *FSM) reportFailure() {
 }
 
 // applyAndAdvance applies one entry and, unless the entry is refused, advances the FSM's index and term to it.
-func (f *FSM) applyAndAdvance(log *raft.Log) (result any, failure *RefusedError) {
+func (f *FSM) applyAndAdvance(log *raft.Log) (result any, failure *RejectedError) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if log.Type == raft.LogCommand {
@@ -180,7 +180,7 @@ func (f *FSM) applyAndAdvance(log *raft.Log) (result any, failure *RefusedError)
 
 // apply decodes and applies one command entry atomically. A panic is a bug that may have left the registry partly
 // updated, so it stops the FSM, as an undecodable entry does.
-func (f *FSM) apply(log *raft.Log) (result any, failure *RefusedError) {
+func (f *FSM) apply(log *raft.Log) (result any, failure *RejectedError) {
 	env := envelopeOf(log.Data)
 	defer func() {
 		if p := recover(); p != nil {
@@ -246,7 +246,7 @@ type Stats struct {
 	Duplicates uint64        // worker batches that had been applied before
 	Ignored    uint64        // entries of a newer build that were safe to skip
 	Restores   uint64        // snapshots restored
-	Stopped    bool          // an entry was refused; see RefusedError
+	Stopped    bool          // an entry was refused; see RejectedError
 	PlaneTime  time.Duration // total time spent applying plane entries
 }
 

@@ -183,7 +183,7 @@ func TestFSM_StopsAtInvalidEntry(t *testing.T) {
 				command(12, member),
 				{Index: 13, Type: raft.LogConfiguration},
 			})
-			var refused *RefusedError
+			var refused *RejectedError
 			for i, want := range []bool{false, true, true, true} {
 				err, _ := results[i].(error)
 				if errors.As(err, &refused) != want {
@@ -252,7 +252,7 @@ func TestFSM_StopsAtPanic(t *testing.T) {
 		OnFatal: func(err error) { fatal = err }})
 	f.registry.Store(nil) // causes a nil dereference
 	result := f.Apply(command(3, EncodeRemoveMember("n")))
-	var refused *RefusedError
+	var refused *RejectedError
 	if !errors.As(fatal, &refused) || result != any(refused) || refused.Index != 3 || refused.Type != TypeRemoveMember {
 		t.Fatalf("got fatal error %v and result %v, want the same RefusedError for entry 3", fatal, result)
 	}

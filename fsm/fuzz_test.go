@@ -74,7 +74,7 @@ func checkApply(t *testing.T, entry []byte) {
 		}
 		return
 	}
-	var refused *RefusedError
+	var refused *RejectedError
 	if !errors.As(err, &refused) || fsm.failure == nil || result != any(fsm.failure) {
 		t.Fatalf("Apply() = %v, want it to stop with %v", result, err)
 	}

@@ -7,7 +7,7 @@ import (
 
 // EncodeLivenessReport returns the log entry for a liveness report. The entry needs up to 10 bytes per worker, plus
 // each instance's name once. 10,000 instances with 48-byte names would exceed MaxEntry, so the caller must split large
-// reports, both Heard and Expired.
+// reports, both LastSeen and Expired.
 func EncodeLivenessReport(l registry.LivenessReport) []byte {
 	var d dictionary
 	var workers codec.Fields
@@ -35,7 +35,7 @@ func codeLivenessTimes(f *codec.Fields, l *registry.LivenessReport) {
 
 // codeLivenessWorkers encodes or decodes the workers of a liveness report, as indexes into the dictionary.
 func (d *dictionary) codeLivenessWorkers(f *codec.Fields, l *registry.LivenessReport) {
-	codec.List(f, "heard workers", 3, &l.Heard, func(h *registry.Heard) {
+	codec.List(f, "heard workers", 3, &l.LastSeen, func(h *registry.LastSeen) {
 		d.codeWorker(f, &h.WorkerRef)
 		codeTimeBefore(f, l.At, &h.Any)
 		hasHeartbeat := h.Heartbeat != 0

@@ -92,11 +92,11 @@ func (g *logGenerator) entry() []byte {
 	case 1:
 		l := registry.LivenessReport{At: g.now, SyncTimeout: 40_000_000}
 		for range g.rng.IntN(5) {
-			heard := registry.Heard{WorkerRef: g.worker(), Any: g.now}
+			heard := registry.LastSeen{WorkerRef: g.worker(), Any: g.now}
 			if g.rng.IntN(2) == 1 {
 				heard.Heartbeat = g.now
 			}
-			l.Heard = append(l.Heard, heard)
+			l.LastSeen = append(l.LastSeen, heard)
 		}
 		if g.rng.IntN(4) == 0 {
 			l.Expired = append(l.Expired, g.worker())

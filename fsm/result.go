@@ -43,24 +43,24 @@ const (
 	overflowText = "refused; this batch has too many different reasons to list them all"
 
 	// Result kinds, stored in the byte after the version.
-	resultBatch   = 1 // a BatchResult
-	resultError   = 2 // any other error, as its message
-	resultRefused = 3 // a RefusedError
-	resultPlane   = 4 // a PlaneResult
+	resultBatch    = 1 // a BatchResult
+	resultError    = 2 // any other error, as its message
+	resultRejected = 3 // a RejectedError
+	resultPlane    = 4 // a PlaneResult
 )
 
-// RemoteError is an error that another replica returned. If the original error wrapped a RefusedError, errors.As
-// finds that RefusedError here too.
+// RemoteError is an error that another replica returned. If the original error wrapped a RejectedError, errors.As
+// finds that RejectedError here too.
 type RemoteError struct {
-	Words   string // the original error's message
-	refused error
+	Words    string // the original error's message
+	rejected error
 }
 
 // Error returns the message of the original error.
 func (e *RemoteError) Error() string { return e.Words }
 
-// Unwrap returns the RefusedError that the original error on the other replica wrapped, or nil if it wrapped none.
-func (e *RemoteError) Unwrap() error { return e.refused }
+// Unwrap returns the RejectedError that the original error on the other replica wrapped, or nil if it wrapped none.
+func (e *RemoteError) Unwrap() error { return e.rejected }
 
 // AppendResult appends a BatchResult, a PlaneResult or an error, in the form that
 // DecodeResult reads. Other results have no encoding, because only such entries are
@@ -73,11 +73,11 @@ func AppendResult(dst []byte, result any) ([]byte, error) {
 	case PlaneResult:
 		return append(append(dst, resultPlane), r...), nil
 	case error:
-		var refused *RefusedError
+		var refused *RejectedError
 		if !errors.As(r, &refused) {
 			return codec.AppendText(append(dst, resultError), r.Error()), nil
 		}
-		f := codec.Fields{Out: append(dst, resultRefused)}
+		f := codec.Fields{Out: append(dst, resultRejected)}
 		refused.fields(&f)
 		return codec.AppendText(f.Out, r.Error()), nil
 	}
@@ -100,10 +100,10 @@ func DecodeResult(b []byte) (any, error) {
 		result = readBatchResult(&c)
 	case resultError:
 		result = &RemoteError{Words: c.Text("error")}
-	case resultRefused:
-		refused := &RefusedError{}
+	case resultRejected:
+		refused := &RejectedError{}
 		refused.fields(&codec.Fields{In: &c})
-		result = &RemoteError{Words: c.Text("error"), refused: refused}
+		result = &RemoteError{Words: c.Text("error"), rejected: refused}
 	case resultPlane:
 		result = PlaneResult(bytes.Clone(c.Bytes(c.Left())))
 	default:
@@ -117,7 +117,7 @@ func DecodeResult(b []byte) (any, error) {
 }
 
 // fields encodes or decodes the error as part of a result.
-func (e *RefusedError) fields(f *codec.Fields) {
+func (e *RejectedError) fields(f *codec.Fields) {
 	f.Byte((*uint8)(&e.Type))
 	f.Byte(&e.Version)
 	f.Flags(&e.Unknown)
@@ -180,8 +180,8 @@ func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
 		f.Out = append(f.Out, 0)
 		return
 	}
-	opsRefused := r.Ops.Refused != ""
-	registerRefused := r.Register.Refused != ""
+	opsRefused := r.Ops.Rejected != ""
+	registerRefused := r.Register.Rejected != ""
 	startRefused := r.SyncStart.Reason != ""
 	late := r.Ops.Late > 0
 	present := []*bool{
@@ -201,8 +201,8 @@ func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
 			f.Out = codec.AppendUint(f.Out, min(index, maxTexts-1)) // the last index is overflowText
 		}
 	}
-	codeText(opsRefused, &r.Ops.Refused)
-	codeText(registerRefused, &r.Register.Refused)
+	codeText(opsRefused, &r.Ops.Rejected)
+	codeText(registerRefused, &r.Register.Rejected)
 	codeText(startRefused, &r.SyncStart.Reason)
 	if late {
 		f.Small("late operations", MaxEntry/keyWidth, &r.Ops.Late)

@@ -31,14 +31,14 @@ func resultSamples() []resultSample {
 			{},
 			{Ops: registry.OpsResult{Gap: true}},
 			{Ops: registry.OpsResult{Late: 300}},
-			{Ops: registry.OpsResult{Refused: full}},
+			{Ops: registry.OpsResult{Rejected: full}},
 			{SyncStart: registry.SyncStartResult{Accepted: true}},
 			{SyncStart: registry.SyncStartResult{Reason: full}},
 			{Sync: registry.SyncResult{Complete: true}},
 			{Deregistered: true},
 		}}},
 		{"refused",
-			&RefusedError{Index: 300, Type: 9, Version: 1, Unknown: true, Reason: "not known", advice: "upgrade"}},
+			&RejectedError{Index: 300, Type: 9, Version: 1, Unknown: true, Reason: "not known", advice: "upgrade"}},
 	}
 }
 
@@ -119,10 +119,10 @@ func TestResult_EveryFieldAlone(t *testing.T) {
 	walk(reflect.ValueOf(&r).Elem(), "", &r)
 }
 
-// TestResult_Errors tests that an error keeps its text, up to MaxText, and any RefusedError that it wraps. Results
+// TestResult_Errors tests that an error keeps its text, up to MaxText, and any RejectedError that it wraps. Results
 // other than batches and errors cannot be encoded.
 func TestResult_Errors(t *testing.T) {
-	refused := resultSamples()[1].result.(*RefusedError)
+	refused := resultSamples()[1].result.(*RejectedError)
 	for _, err := range []error{
 		errors.New("no such event"),
 		errors.New(""),
@@ -133,7 +133,7 @@ func TestResult_Errors(t *testing.T) {
 		if !ok || got.Error() != err.Error() {
 			t.Errorf("round trip = %v, want %v", got, err)
 		}
-		var want, decoded *RefusedError
+		var want, decoded *RejectedError
 		if errors.As(err, &want) != errors.As(got, &decoded) || !reflect.DeepEqual(decoded, want) {
 			t.Errorf("%v: wrapped error = %+v, want %+v", err, decoded, want)
 		}
@@ -155,16 +155,16 @@ func TestResult_TextsAreBounded(t *testing.T) {
 	var r BatchResult
 	name := strings.Repeat("n", MaxText)
 	for i := range 1000 {
-		r.Records = append(r.Records, RecordResult{Ops: registry.OpsResult{Refused: fmt.Sprintf("%04d %s", i, name)}})
+		r.Records = append(r.Records, RecordResult{Ops: registry.OpsResult{Rejected: fmt.Sprintf("%04d %s", i, name)}})
 	}
 	got := roundTripResult(t, r).(BatchResult)
 	for i := range got.Records {
-		want := r.Records[i].Ops.Refused[:MaxText]
+		want := r.Records[i].Ops.Rejected[:MaxText]
 		if i >= maxTexts-1 {
 			want = overflowText
 		}
-		if got.Records[i].Ops.Refused != want {
-			t.Fatalf("record %d: got %.40q, want %.40q", i, got.Records[i].Ops.Refused, want)
+		if got.Records[i].Ops.Rejected != want {
+			t.Fatalf("record %d: got %.40q, want %.40q", i, got.Records[i].Ops.Rejected, want)
 		}
 	}
 
@@ -273,9 +273,9 @@ func TestResult_RoundTrip(t *testing.T) {
 	anyBool := rapid.Bool()
 	record := rapid.Custom(func(t *rapid.T) RecordResult {
 		return RecordResult{
-			Register: registry.RegisterResult{Known: anyBool.Draw(t, "known"), Refused: text.Draw(t, "refused")},
+			Register: registry.RegisterResult{Known: anyBool.Draw(t, "known"), Rejected: text.Draw(t, "refused")},
 			Ops: registry.OpsResult{Unknown: anyBool.Draw(t, "unknown"), Gap: anyBool.Draw(t, "gap"),
-				Late: rapid.IntRange(0, 300).Draw(t, "late"), Refused: text.Draw(t, "refused")},
+				Late: rapid.IntRange(0, 300).Draw(t, "late"), Rejected: text.Draw(t, "refused")},
 			SyncStart: registry.SyncStartResult{Accepted: anyBool.Draw(t, "accepted"),
 				Reason: text.Draw(t, "reason")},
 			Sync: registry.SyncResult{Ignored: anyBool.Draw(t, "ignored"),
@@ -288,7 +288,7 @@ func TestResult_RoundTrip(t *testing.T) {
 		want := BatchResult{Records: append([]RecordResult{}, r.Records...)}
 		for i := range want.Records {
 			record := &want.Records[i]
-			for _, text := range []*string{&record.Ops.Refused, &record.Register.Refused, &record.SyncStart.Reason} {
+			for _, text := range []*string{&record.Ops.Rejected, &record.Register.Rejected, &record.SyncStart.Reason} {
 				*text = codec.CutText(*text)
 			}
 		}
@@ -324,7 +324,7 @@ func FuzzDecodeResult(f *testing.F) {
 			return
 		}
 		again := got
-		if e, ok := got.(*RemoteError); ok && e.refused == nil {
+		if e, ok := got.(*RemoteError); ok && e.rejected == nil {
 			again = errors.New(e.Words)
 		}
 		b2, err := AppendResult(nil, again)

@@ -75,7 +75,7 @@ func samples() []sample {
 	term := registry.TermBegin{Term: 3, Node: "node-1", At: sampleAt}
 	report := registry.LivenessReport{
 		At: sampleAt,
-		Heard: []registry.Heard{{WorkerRef: workerA, Any: sampleAt - 5, Heartbeat: sampleAt - 900},
+		LastSeen: []registry.LastSeen{{WorkerRef: workerA, Any: sampleAt - 5, Heartbeat: sampleAt - 900},
 			{WorkerRef: workerB, Any: sampleAt - 7}},
 		Expired:      []registry.WorkerRef{{Instance: "vllm-1", Worker: 0}},
 		SuspectAfter: 30_000_000,

@@ -46,7 +46,7 @@ func TestCodes_Verdicts(t *testing.T) {
 
 func TestCodes_CoverEveryCause(t *testing.T) {
 	for _, cause := range []executor.Cause{
-		executor.CauseWorkerError, executor.CauseBadAnswer, executor.CauseTimeout, executor.CauseUnreachable,
+		executor.CauseWorkerError, executor.CauseBadResponse, executor.CauseTimeout, executor.CauseUnreachable,
 		executor.CauseNoLocation, executor.CauseNoEffect, executor.CauseNotArrived,
 		executor.CauseDisagree, executor.CausePartial, executor.CauseUnsent, executor.CauseInterrupted,
 	} {

@@ -53,7 +53,7 @@ func (r *rig) applyNumbered(events numberedEvents, keys []lmcache.Key, evict reg
 	for _, k := range keys {
 		ops.Keys = append(ops.Keys, registry.Key(k))
 	}
-	if res := r.state.Registry().ApplyOps(ops); res.Unknown || res.Refused != "" {
+	if res := r.state.Registry().ApplyOps(ops); res.Unknown || res.Rejected != "" {
 		r.t.Fatalf("got result %+v, want the events to be applied", res)
 	}
 }
@@ -61,8 +61,9 @@ func (r *rig) applyNumbered(events numberedEvents, keys []lmcache.Key, evict reg
 // makeSuspect reports a heartbeat of an instance's first rank, and then two minutes of silence.
 func (r *rig) makeSuspect(instance string) {
 	worker := registry.WorkerRef{Instance: instance}
-	heard := registry.Heard{WorkerRef: worker, Any: registeredAt, Heartbeat: registeredAt}
-	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt, Heard: []registry.Heard{heard}})
+	heard := registry.LastSeen{WorkerRef: worker, Any: registeredAt, Heartbeat: registeredAt}
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt,
+		LastSeen: []registry.LastSeen{heard}})
 	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt + 2*60_000_000})
 }
 

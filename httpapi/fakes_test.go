@@ -114,10 +114,10 @@ func (n *fakeNode) Snapshot(ctx context.Context) error {
 
 func (*fakeNode) Health() map[string]statecheck.Health { return nil }
 func (*fakeNode) CheckTotals() statecheck.Totals       { return statecheck.Totals{} }
-func (*fakeNode) AskLeader(context.Context, string, []byte) ([]byte, error) {
+func (*fakeNode) CallLeader(context.Context, string, []byte) ([]byte, error) {
 	return nil, cluster.ErrUnreachable
 }
-func (*fakeNode) AskMember(context.Context, string, string, []byte) ([]byte, error) {
+func (*fakeNode) CallMember(context.Context, string, string, []byte) ([]byte, error) {
 	return nil, cluster.ErrUnreachable
 }
 func (*fakeNode) Backup(context.Context) (*cluster.Backup, error) { return nil, cluster.ErrStarting }
@@ -281,7 +281,7 @@ func (r *rig) admit(instance string, worker int64, location string, keys ...lmca
 	for _, k := range keys {
 		ops.Keys = append(ops.Keys, registry.Key(k))
 	}
-	if res := r.state.Registry().ApplyOps(ops); res.Unknown || res.Refused != "" {
+	if res := r.state.Registry().ApplyOps(ops); res.Unknown || res.Rejected != "" {
 		r.t.Fatalf("got result %+v, want the keys to be admitted", res)
 	}
 }

@@ -106,8 +106,8 @@ func (f *commandFleet) received() []string {
 	return slices.Clone(f.messages)
 }
 
-// Ask implements executor.Dialer. Only pins, unpins and clears succeed.
-func (f *commandFleet) Ask(ctx context.Context, addr string, request []byte) ([]byte, error) {
+// Request implements executor.Dialer. Only pins, unpins and clears succeed.
+func (f *commandFleet) Request(ctx context.Context, addr string, request []byte) ([]byte, error) {
 	f.requests.Add(1)
 	message := string(request[:min(len(request), 256)])
 	f.mu.Lock()

@@ -79,8 +79,8 @@ type raftReplica struct {
 	rest *Server
 }
 
-// Ask implements executor.Dialer: every worker answers.
-func (c *raftCluster) Ask(context.Context, string, []byte) ([]byte, error) {
+// Request implements executor.Dialer: every worker answers.
+func (c *raftCluster) Request(context.Context, string, []byte) ([]byte, error) {
 	c.commands.Add(1)
 	return lmcache.Append(nil, &lmcache.ClearWorkerRetMsg{NumTokens: 5}), nil
 }

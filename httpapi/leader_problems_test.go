@@ -25,7 +25,7 @@ type askingNode struct {
 	peerPort http.Handler
 }
 
-func (n askingNode) AskLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
+func (n askingNode) CallLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
 	w := httptest.NewRecorder()
 	n.peerPort.ServeHTTP(w, httptest.NewRequestWithContext(ctx, http.MethodPost, path, bytes.NewReader(body)))
 	return w.Body.Bytes(), nil

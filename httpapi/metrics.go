@@ -56,14 +56,14 @@ func (s *Server) countHits(promptTokens int, hits []promptkeys.Hit) {
 func (s *Server) historyCounters() history.Counters {
 	stats := s.opts.Ingest.Stats()
 	return history.Counters{Events: s.opts.State.Stats().Operations,
-		Lookups: s.Counts.Seconds("/lookup", "/query"), Commits: stats.CommitSeconds,
+		Lookups: s.Counters.Seconds("/lookup", "/query"), Commits: stats.CommitSeconds,
 		P2PLookups: stats.P2PHits + stats.P2PMisses, P2PHits: stats.P2PHits}
 }
 
 // sample is the state of the controller plane at one scrape.
 type sample struct {
 	totals   registry.Totals
-	syncs    registry.SyncCounts
+	syncs    registry.SyncStats
 	ingest   ingest.Stats
 	executor executor.Stats
 	hash     promptkeys.Stats
@@ -74,7 +74,7 @@ type family = scrape.Family[*sample]
 
 func (s *Server) sample() *sample {
 	reg := s.opts.State.Registry()
-	return &sample{totals: reg.Totals(), syncs: reg.SyncCounts(), ingest: s.opts.Ingest.Stats(),
+	return &sample{totals: reg.Totals(), syncs: reg.SyncStats(), ingest: s.opts.Ingest.Stats(),
 		executor: s.opts.Executor.Stats(), hash: s.opts.Finder.Stats(reg), plugins: reg.Plugins()}
 }
 
@@ -248,8 +248,8 @@ func ingestMetrics() []family {
 		{Name: "kvctrl_ingest_refused_total", Help: "Valid messages from workers that were rejected.",
 			Kind: scrape.Counter, Labels: []string{"reason"},
 			Values: func(s *sample, emit func(float64, ...string)) {
-				for _, r := range ingest.Refusals() {
-					emit(float64(s.ingest.Refused[r]), string(r))
+				for _, r := range ingest.Rejections() {
+					emit(float64(s.ingest.Rejected[r]), string(r))
 				}
 			}},
 		scrape.Spread("kvctrl_ingest_batch_bytes", "Size of the batches of worker events committed to the Raft log.",
@@ -294,7 +294,7 @@ func ingestMetrics() []family {
 			func(x ingest.Stats) uint64 { return x.LateOperations }),
 		count("kvctrl_ingest_refused_records_total", "Number of state updates from known workers that were rejected "+
 			"because a limit of the replicated state was reached.",
-			func(x ingest.Stats) uint64 { return x.RefusedRecords }),
+			func(x ingest.Stats) uint64 { return x.RejectedRecords }),
 		scrape.One("kvctrl_ingest_queue_bytes", "Size of the queue of worker events that are not yet applied.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.QueueBytes) }),
 		scrape.One("kvctrl_ingest_queue_max_bytes",
@@ -316,13 +316,13 @@ func ingestMetrics() []family {
 		count("kvctrl_ingest_late_answers_total",
 			"Number of worker requests that were answered only after a timeout, while waiting for a Raft commit or "+
 				"for another worker's P2P port.",
-			func(x ingest.Stats) uint64 { return x.LateAnswers }),
+			func(x ingest.Stats) uint64 { return x.LateResponses }),
 		count("kvctrl_ingest_undelivered_replies_total",
 			"Number of responses that could not be delivered because the worker had disconnected or was not reading.",
 			func(x ingest.Stats) uint64 { return x.UndeliveredReplies }),
 		count("kvctrl_ingest_syncs_asked_total",
 			"Number of times that a worker was asked to resend all its cache keys (full sync).",
-			func(x ingest.Stats) uint64 { return x.SyncsAsked }),
+			func(x ingest.Stats) uint64 { return x.SyncsRequested }),
 		count("kvctrl_ingest_syncs_not_started_total",
 			"Number of times that a worker was asked to resend all its cache keys (full sync) but did not start in "+
 				"time. Counted by the leader.",
@@ -338,14 +338,14 @@ func ingestMetrics() []family {
 		count("kvctrl_ingest_heard_sent_total",
 			"Number of workers that this replica reported to the leader as alive, summed over all acknowledged "+
 				"reports.",
-			func(x ingest.Stats) uint64 { return x.HeardSent }),
+			func(x ingest.Stats) uint64 { return x.LastSeenSent }),
 		count("kvctrl_ingest_heard_taken_total",
 			"Number of workers that other replicas reported to this replica as alive, summed over all reports.",
-			func(x ingest.Stats) uint64 { return x.HeardTaken }),
+			func(x ingest.Stats) uint64 { return x.LastSeenTaken }),
 		count("kvctrl_ingest_heard_late_total",
 			"Number of worker liveness reports from this replica that the leader did not acknowledge. The affected "+
 				"workers are included in the next report.",
-			func(x ingest.Stats) uint64 { return x.HeardLate }),
+			func(x ingest.Stats) uint64 { return x.LastSeenLate }),
 	}
 }
 
@@ -425,6 +425,6 @@ func commandMetrics() []family {
 			}},
 		scrape.Spread("kvctrl_worker_answer_seconds",
 			"Time until a worker responded to a command or the request timed out.",
-			func(s *sample) histogram.Snapshot { return s.executor.Answers }),
+			func(s *sample) histogram.Snapshot { return s.executor.ResponseTimes }),
 	}
 }

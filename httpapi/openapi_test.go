@@ -37,7 +37,7 @@ func TestOpenAPI_ResponsesMatchTheDocument(t *testing.T) {
 				"", "{}", `{"instance_id":"a","event_id":"e","ip":"h","tokens":[1],"location":"l"}`,
 			} {
 				w := r.send(rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
-				err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes())
+				err := doc.Response(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes())
 				if err != nil {
 					t.Errorf("body %#q: got %d %.200s, want a documented response: %v", body, w.Code, w.Body, err)
 				}
@@ -57,7 +57,7 @@ func TestOpenAPI_DocumentsQueryErrorsInBothEncodings(t *testing.T) {
 		if w.Code != http.StatusNotFound && w.Code != http.StatusBadRequest {
 			t.Fatalf("%s: got status %d (%s), want 400 or 404", contentType, w.Code, w.Body)
 		}
-		if err := doc.Answer("POST", "/query", w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
+		if err := doc.Response("POST", "/query", w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
 			t.Errorf("%s: got %v, want a documented response", contentType, err)
 		}
 	}

@@ -179,13 +179,13 @@ func TestProblems_MemberInAnotherCluster(t *testing.T) {
 
 func TestProblems_OfManyEnginesAreGrouped(t *testing.T) {
 	r := newRig(t)
-	var beats []registry.Heard
+	var beats []registry.LastSeen
 	for i := range 40 {
 		engine := registry.WorkerRef{Instance: fmt.Sprintf("e%02d", i)}
 		r.register(engine.Instance, 0)
-		beats = append(beats, registry.Heard{WorkerRef: engine, Any: registeredAt, Heartbeat: registeredAt})
+		beats = append(beats, registry.LastSeen{WorkerRef: engine, Any: registeredAt, Heartbeat: registeredAt})
 	}
-	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt, Heard: beats})
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt, LastSeen: beats})
 	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: registeredAt + 61_000_000}) // 61 s of silence
 	got := r.problems()
 	wantEqual(t, "problems about heartbeats", strings.Count(got, "no heartbeat or event for"), 1)

@@ -24,16 +24,16 @@ func (s *Server) routeTable() []replica.Route {
 	return slices.Concat(s.CommonRoutes(), s.EventRoutes(), s.opts.Query.Routes(s.Server), []replica.Route{
 		{Method: "POST", Path: "/lookup", Role: access.Read, Handle: s.lookup, Quick: s.quickLookup,
 			Summary: "Find the instances that hold a prefix of a prompt, best match first",
-			Body:    bodyLookup, Params: replica.ReadParams, Answer: "Lookup", Errors: read},
+			Body:    bodyLookup, Params: replica.ReadParams, Response: "Lookup", Errors: read},
 		s.clearRoute(),
 		s.commandRoute("/pin", registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction; without the "+
 			"engine plugin, pins last until a restart, and can hang an engine by filling its cache"),
 		s.commandRoute("/unpin", registry.CommandUnpin, bodyUnpin,
 			"Release a prompt's pin, or all pins of an instance; needs the engine plugin"),
 		{Method: "GET", Path: "/pins", Handle: s.pins,
-			Summary: "Ask an instance for its pins, by location and longest first; needs the engine plugin",
-			Params:  append([]string{"instance_id:pins", "offset:pins", "limit:pins"}, replica.ReadParams...),
-			Answer:  "EnginePins", Errors: []int{404, 409, 422, 502, 503, 504}},
+			Summary:  "Ask an instance for its pins, by location and longest first; needs the engine plugin",
+			Params:   append([]string{"instance_id:pins", "offset:pins", "limit:pins"}, replica.ReadParams...),
+			Response: "EnginePins", Errors: []int{404, 409, 422, 502, 503, 504}},
 		s.commandRoute("/compress", registry.CommandCompress, bodyCompress, "Compress a prompt's chunks in place; "+
 			"this is lossy, and can change answers. Without the engine plugin, it destroys an FP8 cache, and loading "+
 			"a compressed chunk crashes the engine"),
@@ -44,24 +44,25 @@ func (s *Server) routeTable() []replica.Route {
 			"chunks' memory until they restart"),
 		{Method: "POST", Path: "/health", Role: access.Read, Fields: s.health,
 			Summary: "Run a health check on every worker of an instance",
-			Body:    bodyHealth, Params: replica.ReadParams, Answer: "Health", Errors: []int{400, 413, 422, 503, 504}},
+			Body:    bodyHealth, Params: replica.ReadParams, Response: "Health",
+			Errors: []int{400, 413, 422, 503, 504}},
 		{Method: "POST", Path: "/check_finish", Role: access.Read, Fields: s.checkFinish,
 			Summary: "Get the status of a command", Body: bodyCheckFinish, Params: replica.ReadParams,
-			Answer: "Finish", Errors: read},
+			Response: "Finish", Errors: read},
 		{Method: "POST", Path: "/query_instance", Role: access.Read, Fields: s.queryInstance,
 			Summary: "Find the instance that has a worker at an IP address", Body: bodyQueryInstance,
-			Params: replica.ReadParams, Answer: "QueryInstance", Errors: []int{400, 404, 413, 422, 503}},
+			Params: replica.ReadParams, Response: "QueryInstance", Errors: []int{400, 404, 413, 422, 503}},
 		{Method: "POST", Path: "/query_worker_info", Role: access.Read, Fields: s.queryWorkerInfo,
 			Summary: "List the workers of one instance or of all instances",
-			Body:    bodyQueryWorkerInfo, Params: replica.ReadParams, Answer: "QueryWorkerInfo", Errors: read},
+			Body:    bodyQueryWorkerInfo, Params: replica.ReadParams, Response: "QueryWorkerInfo", Errors: read},
 
 		{Method: "GET", Path: "/controller/workers", Handle: s.workers, Summary: "List workers with their key " +
 			"counts, in order of registration; returns a single object if both instance_id and worker_id are set",
-			Params: append(slices.Clone(replica.ReadParams), "instance_id", "worker_id"),
-			Answer: "Workers", Errors: []int{404, 422, 503}},
+			Params:   append(slices.Clone(replica.ReadParams), "instance_id", "worker_id"),
+			Response: "Workers", Errors: []int{404, 422, 503}},
 		{Method: "GET", Path: "/controller/key-stats", Handle: s.keyStats,
 			Summary: "Get key counts; a chunk counts once per worker and location",
-			Params:  replica.ReadParams, Answer: "KeyStats", Errors: []int{422, 503}},
+			Params:  replica.ReadParams, Response: "KeyStats", Errors: []int{422, 503}},
 		{Method: "POST", Path: "/metrics/reset", Role: access.Read, Handle: s.resetMetrics,
 			Summary: "No-op for compatibility: LMCache resets engine counters here, which a controller does not have"},
 		{Method: "GET", Path: "/env", Role: access.Admin, Handle: s.env,
@@ -70,26 +71,26 @@ func (s *Server) routeTable() []replica.Route {
 			Summary: "Dump the stacks of all goroutines", Params: []string{"name", "thread_id"}, Errors: []int{422}},
 		{Method: "GET", Path: "/periodic-threads", Handle: s.periodicThreads,
 			Summary: "List LMCache's periodic threads (always empty)",
-			Params:  []string{"level", "running_only", "active_only"}, Answer: "Object", Errors: []int{400, 422}},
+			Params:  []string{"level", "running_only", "active_only"}, Response: "Object", Errors: []int{400, 422}},
 		{Method: "GET", Path: "/periodic-threads/{thread}", Handle: s.periodicThread,
-			Summary: "Get one of LMCache's periodic threads (always 404)", Answer: "Object", Errors: []int{404}},
+			Summary: "Get one of LMCache's periodic threads (always 404)", Response: "Object", Errors: []int{404}},
 		{Method: "GET", Path: "/periodic-threads-health", Handle: s.periodicThreadsHealth,
-			Summary: "Get the health of LMCache's periodic threads (always healthy)", Answer: "Object"},
+			Summary: "Get the health of LMCache's periodic threads (always healthy)", Response: "Object"},
 		s.PageRoute(replica.NewPage("Engines", pageScript, s.opts.Version)),
 		s.HistoryRoute(s.historyCounters),
 
-		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Probe",
+		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Response: "Probe",
 			Errors: []int{503}},
 		{Method: "GET", Path: "/instances", Handle: s.instances,
 			Summary: "List instances, workers and locations, with liveness and lost events",
-			Params:  replica.ReadParams, Answer: "Instances", Errors: []int{422, 503}},
+			Params:  replica.ReadParams, Response: "Instances", Errors: []int{422, 503}},
 		{Method: "POST", Path: "/diagnose", Role: access.Read, Fields: s.diagnose, Summary: "Explain the result of a " +
 			"lookup: likely causes, advice, matches per hash profile, and the workers that hold the chunks",
-			Body: bodyDiagnose, Params: replica.ReadParams, Answer: "Diagnosis", Errors: read},
+			Body: bodyDiagnose, Params: replica.ReadParams, Response: "Diagnosis", Errors: read},
 		{Method: "POST", Path: "/admin/forget", Role: access.Operate, Mutate: s.forget,
 			Summary: "Remove a stopped engine or one of its workers from the index; a running engine reappears with " +
 				"its next message",
-			Body: bodyForget, Params: replica.AdminParams, Answer: "Forgotten", Errors: replica.AdminErrors},
+			Body: bodyForget, Params: replica.AdminParams, Response: "Forgotten", Errors: replica.AdminErrors},
 	})
 }
 
@@ -100,7 +101,7 @@ func (s *Server) commandRoute(path string, kind registry.CommandKind, body rest.
 		targets = []string{"old_position", "new_position"}
 	}
 	route := replica.Route{Method: "POST", Path: path, Mutate: commandEndpoint{s, kind}.parse, Summary: summary,
-		Body: body, Params: []string{"wait", "timeout"}, Answer: "Outcome", Command: true, Targets: targets,
+		Body: body, Params: []string{"wait", "timeout"}, Response: "Outcome", Command: true, Targets: targets,
 		QueueTimeout: s.opts.WorkerDeadline, Errors: []int{400, 404, 409, 413, 422, 502, 503, 504}}
 	if kind == registry.CommandClear || kind == registry.CommandUnpin {
 		route.HasPriority = lacksPrompt
@@ -179,7 +180,7 @@ var bodyPin = slices.Concat(rest.Schema{
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc, Shape: rest.Int64s},
 	fieldEventID,
 }, scopeFields, rest.Schema{
-	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Most: prompt.MaxTTLSeconds,
+	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Max: prompt.MaxTTLSeconds,
 		Doc: "End the pin after this time, which needs the engine plugin. Repeating a pin replaces its expiry. " +
 			"Default: 0, which pins the prompt until it is unpinned."},
 	rest.Misspelled(prompt.TTLLookalikes, prompt.TTLHint),

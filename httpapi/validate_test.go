@@ -77,8 +77,8 @@ func TestSchema_Parse(t *testing.T) {
 	words := rest.Schema{{Name: "s", Kind: rest.KindString, MaxBytes: 4, Nullable: true}}
 	letters := rest.Schema{{Name: "s", Kind: rest.KindString, MaxChars: 3}}
 	pairs := rest.Schema{{Name: "p", Kind: rest.KindPair, Required: true}}
-	digits := rest.Schema{{Name: "n", Kind: rest.KindInts, Least: 1, Most: 9}}
-	share := rest.Schema{{Name: "n", Kind: rest.KindFloat, Most: 1}}
+	digits := rest.Schema{{Name: "n", Kind: rest.KindInts, Min: 1, Max: 9}}
+	share := rest.Schema{{Name: "n", Kind: rest.KindFloat, Max: 1}}
 	choice := rest.Schema{{Name: "s", Words: []string{"a", "b", "c"}}}
 	trimmed := rest.Schema{{Name: "s", Trim: true, Required: true, Check: func(v rest.Value) error {
 		if v.Str == "odd" {

@@ -315,7 +315,7 @@ func unresponsiveProblem(instance string, all []executor.WorkerHealth) *rest.Pro
 		case executor.CodeNotAnswering:
 			what = "did not respond in time"
 			worst = rest.CodeTimeout
-		case executor.CodeNotAsked:
+		case executor.CodeNotSent:
 			what = "was busy with an earlier command"
 			worst = rest.CodeTimeout
 		case executor.CodeNotReached:

@@ -86,7 +86,7 @@ func (a *addressChecker) update() (due []*addressCheck) {
 		if verdict != claim.Unreachable || c.peerReason != claim.PeerUnreachable {
 			changed[claim.WorkerRef] = verdicts{verdict, c.peerReason}
 		}
-		isRunning := micros(now)-max(claim.LastHeard, claim.LastEvent) <= registry.DefaultSuspectAfter
+		isRunning := micros(now)-max(claim.LastSeen, claim.LastEvent) <= registry.DefaultSuspectAfter
 		isReported := verdict != "" || c.peerReason != ""
 		isWorthChecking := claim.Port != 0 && (isRunning || isReported)
 		if isWorthChecking && !c.done && !time.Now().Before(c.nextAt) {
@@ -181,7 +181,7 @@ func (a *addressChecker) greetPeerPort(ctx context.Context, w registry.WorkerInf
 func (a *addressChecker) greet(ctx context.Context, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	return a.opts.PeerAnswers(ctx, "", address)
+	return a.opts.PeerResponds(ctx, "", address)
 }
 
 func addressRetryDelay(earlierFailures int) time.Duration {

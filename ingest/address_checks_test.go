@@ -28,7 +28,7 @@ func runAddressChecks(t *testing.T, test func(*checkFixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		f := &checkFixture{T: t, reg: log.Registry()}
-		opts := Options{State: log, Now: time.Now, PeerAnswers: func(_ context.Context, _, address string) error {
+		opts := Options{State: log, Now: time.Now, PeerResponds: func(_ context.Context, _, address string) error {
 			f.probes.Add(1)
 			if _, ok := f.open.Load(address); !ok {
 				return syscall.ECONNREFUSED
@@ -57,7 +57,8 @@ func (f *checkFixture) pass(d time.Duration, beating ...string) {
 	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Second) {
 		report := registry.LivenessReport{At: micros(time.Now())}
 		for _, name := range beating {
-			report.Heard = append(report.Heard, registry.Heard{WorkerRef: workerRef(name), Heartbeat: report.At})
+			report.LastSeen = append(report.LastSeen,
+				registry.LastSeen{WorkerRef: workerRef(name), Heartbeat: report.At})
 		}
 		f.reg.ApplyLivenessReport(report)
 	}
@@ -165,11 +166,11 @@ func TestAddressChecks_RollingRestart(t *testing.T) {
 }
 
 // An idle worker without heartbeats shows through its connection that a later one has not replaced it.
-func TestContestedWorker_IsHeardWhileConnected(t *testing.T) {
+func TestContestedWorker_IsSeenWhileConnected(t *testing.T) {
 	t.Parallel()
 	var ahead atomic.Int64
 	ts := startServer(t, func(o *Options) {
-		o.HeardEvery = time.Millisecond
+		o.LastSeenInterval = time.Millisecond
 		o.Now = func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
 	})
 	url, worker := "p2p:1", ts.dialReply()
@@ -178,7 +179,7 @@ func TestContestedWorker_IsHeardWhileConnected(t *testing.T) {
 	ahead.Store(int64(time.Minute))
 	want := micros(time.Now().Add(time.Minute))
 	eventually(t, "the idle worker is heard from", func() bool {
-		heard := ts.server.TakeHeard(t.Context())
+		heard := ts.server.TakeLastSeen(t.Context())
 		return len(heard) == 1 && heard[0].Instance == "idle" && heard[0].Any >= want
 	})
 

@@ -15,7 +15,7 @@ import (
 func BenchmarkPull_Operations(b *testing.B) {
 	log := memlog.New()
 	s := New(Options{Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
-		ReplyPort: AnyPort, PeerAnswers: probeAlwaysSucceeds})
+		ReplyPort: AnyPort, PeerResponds: probeAlwaysSucceeds})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)
 	}
@@ -85,7 +85,7 @@ func BenchmarkPull_Operations(b *testing.B) {
 func BenchmarkRouter_P2PLookup(b *testing.B) {
 	log := memlog.New()
 	s := New(Options{Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
-		ReplyPort: AnyPort, PeerAnswers: probeAlwaysSucceeds})
+		ReplyPort: AnyPort, PeerResponds: probeAlwaysSucceeds})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)
 	}

@@ -13,7 +13,7 @@ import (
 // lookup finds the stored keys and a known worker is not registered again.
 func TestRequests_WaitUntilCaughtUp(t *testing.T) {
 	caughtUp := make(chan struct{})
-	ts := startServer(t, func(o *Options) { o.Whole = caughtUp })
+	ts := startServer(t, func(o *Options) { o.CaughtUp = caughtUp })
 	lookupConn, heartbeatConn := ts.dialReply(), ts.dialHeartbeat()
 	lookupConn.sendRequest(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}, InstanceID: "j"})
 	heartbeatConn.sendRequest(heartbeatMsg("i"))

@@ -20,14 +20,14 @@ import (
 // It ignores a name that is too long to be registered. At the buffer's limit, unregistered names are dropped, so that
 // invented names cannot make real workers appear silent.
 func (s *Server) recordContact(w registry.WorkerRef, at registry.Micros, heartbeat bool) {
-	h := registry.Heard{WorkerRef: w, Any: at}
+	h := registry.LastSeen{WorkerRef: w, Any: at}
 	if heartbeat {
 		h.Heartbeat = at
 	}
 	s.addContact(h)
 }
 
-func (s *Server) addContact(h registry.Heard) {
+func (s *Server) addContact(h registry.LastSeen) {
 	if len(h.Instance) > fsm.MaxName {
 		return
 	}
@@ -35,34 +35,34 @@ func (s *Server) addContact(h registry.Heard) {
 	if added {
 		return
 	}
-	s.PutBackHeard(s.takeRegistered())
+	s.PutBackLastSeen(s.takeRegistered())
 	s.contacts.Add(h.WorkerRef, h)
 }
 
 // mergeContacts combines two last-seen records of one worker, in either order. Any message proves that the worker is
 // alive. Heartbeats are tracked separately because LMCache's API shows their time.
-func mergeContacts(a, b registry.Heard) registry.Heard {
-	return registry.Heard{WorkerRef: a.WorkerRef, Any: max(a.Any, b.Any), Heartbeat: max(a.Heartbeat, b.Heartbeat)}
+func mergeContacts(a, b registry.LastSeen) registry.LastSeen {
+	return registry.LastSeen{WorkerRef: a.WorkerRef, Any: max(a.Any, b.Any), Heartbeat: max(a.Heartbeat, b.Heartbeat)}
 }
 
-// TakeHeard removes and returns the last-seen times that were recorded since the previous call, sorted by worker. They
-// include the times that other replicas have reported to this replica.
-func (s *Server) TakeHeard(context.Context) []registry.Heard {
+// TakeLastSeen removes and returns the last-seen times that were recorded since the previous call, sorted by worker.
+// They include the times that other replicas have reported to this replica.
+func (s *Server) TakeLastSeen(context.Context) []registry.LastSeen {
 	return slices.SortedFunc(maps.Values(s.contacts.Take()),
-		func(a, b registry.Heard) int { return compareWorkers(a.WorkerRef, b.WorkerRef) })
+		func(a, b registry.LastSeen) int { return compareWorkers(a.WorkerRef, b.WorkerRef) })
 }
 
-// PutBackHeard requeues results of TakeHeard that could not be committed.
-func (s *Server) PutBackHeard(heard []registry.Heard) {
+// PutBackLastSeen requeues results of TakeLastSeen that could not be committed.
+func (s *Server) PutBackLastSeen(heard []registry.LastSeen) {
 	for _, h := range heard {
 		s.contacts.Add(h.WorkerRef, h)
 	}
 }
 
-// takeRegistered is like TakeHeard, but discards the workers that are not registered.
-func (s *Server) takeRegistered() []registry.Heard {
+// takeRegistered is like TakeLastSeen, but discards the workers that are not registered.
+func (s *Server) takeRegistered() []registry.LastSeen {
 	reg := s.opts.State.Registry()
-	return slices.DeleteFunc(s.TakeHeard(context.Background()), func(h registry.Heard) bool {
+	return slices.DeleteFunc(s.TakeLastSeen(context.Background()), func(h registry.LastSeen) bool {
 		_, known := reg.Worker(h.WorkerRef)
 		return !known
 	})
@@ -73,22 +73,22 @@ func compareWorkers(a, b registry.WorkerRef) int {
 }
 
 const (
-	pathHeard = "/ingest/heard"
+	pathLastSeen = "/ingest/heard"
 
 	// maxContactReportBytes is the approximate size at which a report to the leader is split into several requests.
 	// Workers choose their own names, which can be a kilobyte each.
 	maxContactReportBytes = 32 << 10
 )
 
-// runPeriodicTasks runs the server's periodic work every Options.HeardEvery. A follower reports its workers' last-seen
-// times to the leader. The leader expires sync slots, and warns about workers that need an operator. Every replica
-// probes unresponsive peers again, and looks for signs of life from idle workers that seem to have exited.
+// runPeriodicTasks runs the server's periodic work every Options.LastSeenInterval. A follower reports its workers'
+// last-seen times to the leader. The leader expires sync slots, and warns about workers that need an operator. Every
+// replica probes unresponsive peers again, and looks for signs of life from idle workers that seem to have exited.
 //
 // Owner: Serve. The function returns after a final report when ctx ends, and blocks in requests to the leader.
 func (s *Server) runPeriodicTasks(ctx context.Context) {
 	var warned map[registry.WorkerRef]bool
 	var contested contestedWorkers
-	for backoff.Sleep(ctx, s.opts.HeardEvery) {
+	for backoff.Sleep(ctx, s.opts.LastSeenInterval) {
 		s.updateSlotTerm()
 		if s.opts.Leader.IsLeader() {
 			s.slots.expire(s.opts.Now())
@@ -113,15 +113,15 @@ func (s *Server) sendContacts(ctx context.Context) {
 	if len(heard) == 0 {
 		return
 	}
-	parts := splitReport(registry.LivenessReport{Heard: heard}, maxContactReportBytes)
+	parts := splitReport(registry.LivenessReport{LastSeen: heard}, maxContactReportBytes)
 	for i, part := range parts {
 		part.At = micros(s.opts.Now())
 		body := fsm.EncodeLivenessReport(part)
-		if _, err := leaderrpc.Call(ctx, s.opts.Leader, pathHeard, body, s.handleContacts); err != nil {
+		if _, err := leaderrpc.Call(ctx, s.opts.Leader, pathLastSeen, body, s.handleContacts); err != nil {
 			for _, late := range parts[i:] {
-				s.PutBackHeard(late.Heard) // A duplicate is harmless: the record holds a time, not a count.
+				s.PutBackLastSeen(late.LastSeen) // A duplicate is harmless: the record holds a time, not a count.
 			}
-			s.stats.count(func(n *Stats) { n.HeardLate++ })
+			s.stats.count(func(n *Stats) { n.LastSeenLate++ })
 			// Without a leader this happens every second, so it is not logged.
 			if !errors.Is(err, cluster.ErrNoLeader) && !errors.Is(err, cluster.ErrNotLeader) && ctx.Err() == nil {
 				s.opts.Logger.Debug("cannot send the liveness report to the leader; will retry",
@@ -129,7 +129,7 @@ func (s *Server) sendContacts(ctx context.Context) {
 			}
 			return
 		}
-		s.stats.count(func(n *Stats) { n.HeardSent += uint64(len(part.Heard)) })
+		s.stats.count(func(n *Stats) { n.LastSeenSent += uint64(len(part.LastSeen)) })
 	}
 }
 
@@ -155,9 +155,9 @@ func (s *Server) handleContacts(body []byte) ([]byte, error) {
 		}
 		return now - max(report.At-t, 0)
 	}
-	for _, h := range report.Heard {
-		s.addContact(registry.Heard{WorkerRef: h.WorkerRef, Any: on(h.Any), Heartbeat: on(h.Heartbeat)})
+	for _, h := range report.LastSeen {
+		s.addContact(registry.LastSeen{WorkerRef: h.WorkerRef, Any: on(h.Any), Heartbeat: on(h.Heartbeat)})
 	}
-	s.stats.count(func(n *Stats) { n.HeardTaken += uint64(len(report.Heard)) })
+	s.stats.count(func(n *Stats) { n.LastSeenTaken += uint64(len(report.LastSeen)) })
 	return nil, nil
 }

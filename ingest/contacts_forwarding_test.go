@@ -38,21 +38,21 @@ func TestContacts_ForwardedToLeader(t *testing.T) {
 	leader.recordContact(workerRef("b"), micros(now)-50*sec, true)
 	follower.sendContacts(context.Background())
 
-	want := []registry.Heard{lastSeen("a", micros(now)-2*sec, micros(now)-3*sec),
+	want := []registry.LastSeen{lastSeen("a", micros(now)-2*sec, micros(now)-3*sec),
 		lastSeen("b", micros(now), micros(now)-50*sec)}
-	if got := leader.TakeHeard(context.Background()); !reflect.DeepEqual(got, want) {
+	if got := leader.TakeLastSeen(context.Background()); !reflect.DeepEqual(got, want) {
 		t.Errorf("leader's contacts = %v, want %v", got, want)
 	}
-	if left := follower.TakeHeard(t.Context()); len(left) != 0 {
+	if left := follower.TakeLastSeen(t.Context()); len(left) != 0 {
 		t.Errorf("follower's contacts = %v, want none", left)
 	}
-	if sent, taken := follower.Stats().HeardSent, leader.Stats().HeardTaken; sent != 2 || taken != 2 {
+	if sent, taken := follower.Stats().LastSeenSent, leader.Stats().LastSeenTaken; sent != 2 || taken != 2 {
 		t.Errorf("HeardSent = %d, HeardTaken = %d, want 2 and 2", sent, taken)
 	}
 
 	leader.recordContact(workerRef("a"), 5, true)
 	leader.sendContacts(context.Background()) // The leader keeps its own contacts.
-	if got := leader.TakeHeard(t.Context()); len(got) != 1 {
+	if got := leader.TakeLastSeen(t.Context()); len(got) != 1 {
 		t.Errorf("leader's contacts = %v, want one", got)
 	}
 }
@@ -85,14 +85,14 @@ func TestContacts_KeptUntilAcknowledged(t *testing.T) {
 			follower.recordContact(workerRef("a"), micros(time.Now()), true)
 			follower.sendContacts(context.Background())
 			count := func(s *Server) int {
-				n := s.TakeHeard(t.Context())
-				s.PutBackHeard(n)
+				n := s.TakeLastSeen(t.Context())
+				s.PutBackLastSeen(n)
 				return len(n)
 			}
 			if n := count(c.nodes[0].server); n != tt.wantAtLeader {
 				t.Errorf("got %d contacts at the leader, want %d", n, tt.wantAtLeader)
 			}
-			if n, late := count(follower), follower.Stats().HeardLate; n != 1 || late != 1 {
+			if n, late := count(follower), follower.Stats().LastSeenLate; n != 1 || late != 1 {
 				t.Errorf("got %d contacts at the follower, %d counted as late, want 1 and 1", n, late)
 			}
 			c.rpcFault = nil
@@ -130,16 +130,16 @@ func TestContacts_SplitIntoRequests(t *testing.T) {
 		return true, nil
 	}
 	follower.sendContacts(context.Background())
-	first := len(leader.TakeHeard(t.Context()))
-	left := follower.TakeHeard(t.Context())
+	first := len(leader.TakeLastSeen(t.Context()))
+	left := follower.TakeLastSeen(t.Context())
 	if first == 0 || len(left) == 0 || first+len(left) != workers || requests != 5 {
 		t.Errorf("got %d contacts delivered and %d kept after %d requests, want %d in all, some of each, after 5",
 			first, len(left), requests, workers)
 	}
 
-	follower.PutBackHeard(left)
+	follower.PutBackLastSeen(left)
 	follower.sendContacts(context.Background())
-	if n := len(leader.TakeHeard(t.Context())); n != len(left) {
+	if n := len(leader.TakeLastSeen(t.Context())); n != len(left) {
 		t.Errorf("got %d contacts on the retry, want %d", n, len(left))
 	}
 	if largest > maxPeerBody || largest < maxContactReportBytes/2 {
@@ -154,7 +154,8 @@ func TestPeerHandler_RejectsInvalidContacts(t *testing.T) {
 	c.createServers(nil)
 	const leader, follower = 0, 1
 	c.elect(leader)
-	report := fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: []registry.Heard{lastSeen("a", 4, 0)}})
+	report := fsm.EncodeLivenessReport(registry.LivenessReport{At: 5,
+		LastSeen: []registry.LastSeen{lastSeen("a", 4, 0)}})
 	withExpiry := fsm.EncodeLivenessReport(registry.LivenessReport{Expired: []registry.WorkerRef{workerRef("a")}})
 	otherEntry := fsm.EncodeTermBegin(registry.TermBegin{Term: 7, Node: "n"})
 	for _, tt := range []struct {
@@ -165,12 +166,12 @@ func TestPeerHandler_RejectsInvalidContacts(t *testing.T) {
 		status   int
 		wantBody string
 	}{
-		{"sent to a follower", follower, pathHeard, report, http.StatusMisdirectedRequest, `"code":"not_leader"`},
-		{"empty body", leader, pathHeard, nil, http.StatusBadRequest, "0 bytes"},
-		{"garbage", leader, pathHeard, []byte(strings.Repeat("x", 100)), http.StatusBadRequest, "checksum"},
-		{"another entry", leader, pathHeard, otherEntry, http.StatusBadRequest, "want a liveness report"},
-		{"expired workers", leader, pathHeard, withExpiry, http.StatusBadRequest, "1 expired"},
-		{"too large", leader, pathHeard, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge,
+		{"sent to a follower", follower, pathLastSeen, report, http.StatusMisdirectedRequest, `"code":"not_leader"`},
+		{"empty body", leader, pathLastSeen, nil, http.StatusBadRequest, "0 bytes"},
+		{"garbage", leader, pathLastSeen, []byte(strings.Repeat("x", 100)), http.StatusBadRequest, "checksum"},
+		{"another entry", leader, pathLastSeen, otherEntry, http.StatusBadRequest, "want a liveness report"},
+		{"expired workers", leader, pathLastSeen, withExpiry, http.StatusBadRequest, "1 expired"},
+		{"too large", leader, pathLastSeen, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge,
 			`"code":"body_too_large"`},
 		{"another path", leader, "/ingest/other", report, http.StatusNotFound, ""},
 	} {
@@ -179,7 +180,7 @@ func TestPeerHandler_RejectsInvalidContacts(t *testing.T) {
 			if status != tt.status || !strings.Contains(string(body), tt.wantBody) {
 				t.Errorf("response = %d %s, want %d with %q", status, body, tt.status, tt.wantBody)
 			}
-			if n := c.nodes[tt.node].server.TakeHeard(t.Context()); len(n) != 0 {
+			if n := c.nodes[tt.node].server.TakeLastSeen(t.Context()); len(n) != 0 {
 				t.Errorf("contacts = %v, want none", n)
 			}
 		})
@@ -205,8 +206,8 @@ func TestContacts_KeepWorkersAliveAcrossLeaderChange(t *testing.T) {
 			task := LivenessTask(LivenessOptions{
 				Log:                 n,
 				State:               n,
-				Heard:               n.server.TakeHeard,
-				PutBack:             n.server.PutBackHeard,
+				TakeLastSeen:        n.server.TakeLastSeen,
+				PutBack:             n.server.PutBackLastSeen,
 				Gone:                n.server.Gone,
 				HealthCheckInterval: 5 * time.Second,
 				WorkerTimeout:       30 * time.Second,
@@ -267,11 +268,11 @@ func TestContacts_FlushedOnClose(t *testing.T) {
 	c.elect(0)
 	c.register("i")
 	ts := startServer(t, func(o *Options) {
-		o.Submitter, o.State, o.Leader, o.HeardEvery = c.nodes[1], c.nodes[1], c.nodes[1], time.Hour
+		o.Submitter, o.State, o.Leader, o.LastSeenInterval = c.nodes[1], c.nodes[1], c.nodes[1], time.Hour
 	})
 	ts.dialHeartbeat().call(heartbeatMsg("i"))
 	testutil.Must(t, ts.server.Close())
-	got := c.nodes[0].server.TakeHeard(context.Background())
+	got := c.nodes[0].server.TakeLastSeen(context.Background())
 	if len(got) != 1 || got[0].WorkerRef != workerRef("i") || got[0].Heartbeat == 0 {
 		t.Errorf("leader's contacts = %v, want the heartbeat of worker i", got)
 	}

@@ -24,7 +24,7 @@ func TestContacts_IgnoreOverlongNames(t *testing.T) {
 	d.call(registerMsg(long))
 	ts.dialPull().send(admitMsg(long, "L", 0, 1))
 	eventually(t, "the events are refused", func() bool { return ts.server.Stats().BadFrames[reasonTooLong] == 3 })
-	if heard := ts.server.TakeHeard(context.Background()); len(heard) != 0 {
+	if heard := ts.server.TakeLastSeen(context.Background()); len(heard) != 0 {
 		t.Errorf("got %d contacts, want 0", len(heard))
 	}
 }
@@ -34,30 +34,31 @@ func TestContacts_IgnoreOverlongNames(t *testing.T) {
 func TestContacts_UnregisteredNamesAreDroppedFirst(t *testing.T) {
 	ts := startServer(t, nil)
 	ts.register("i")
-	ts.server.TakeHeard(t.Context())
+	ts.server.TakeLastSeen(t.Context())
 	for i := range int64(leaderrpc.MaxKeys) {
 		ts.server.recordContact(registry.WorkerRef{Instance: "unregistered", Worker: i}, 1, false)
 	}
 	ts.server.recordContact(workerRef("i"), 2, true)
-	heard := ts.server.TakeHeard(context.Background())
-	if len(heard) != 1 || heard[0] != (registry.Heard{WorkerRef: workerRef("i"), Any: 2, Heartbeat: 2}) {
+	heard := ts.server.TakeLastSeen(context.Background())
+	if len(heard) != 1 || heard[0] != (registry.LastSeen{WorkerRef: workerRef("i"), Any: 2, Heartbeat: 2}) {
 		t.Errorf("got %d contacts, want only that of worker i", len(heard))
 	}
 }
 
-// TestContacts_KeepLatestTimes tests that merging contacts keeps each worker's latest times, and that TakeHeard clears
-// them.
+// TestContacts_KeepLatestTimes tests that merging contacts keeps each worker's latest times, and that TakeLastSeen
+// clears them.
 func TestContacts_KeepLatestTimes(t *testing.T) {
 	s := New(Options{})
 	s.recordContact(workerRef("b"), 10, true)
 	s.recordContact(workerRef("b"), 12, false)
 	s.recordContact(workerRef("a"), 11, false)
-	s.PutBackHeard([]registry.Heard{{WorkerRef: workerRef("b"), Any: 5, Heartbeat: 11}})
-	want := []registry.Heard{{WorkerRef: workerRef("a"), Any: 11}, {WorkerRef: workerRef("b"), Any: 12, Heartbeat: 11}}
-	if got := s.TakeHeard(t.Context()); !reflect.DeepEqual(got, want) {
+	s.PutBackLastSeen([]registry.LastSeen{{WorkerRef: workerRef("b"), Any: 5, Heartbeat: 11}})
+	want := []registry.LastSeen{{WorkerRef: workerRef("a"), Any: 11},
+		{WorkerRef: workerRef("b"), Any: 12, Heartbeat: 11}}
+	if got := s.TakeLastSeen(t.Context()); !reflect.DeepEqual(got, want) {
 		t.Errorf("TakeHeard() = %v, want %v", got, want)
 	}
-	if got := s.TakeHeard(t.Context()); len(got) != 0 {
+	if got := s.TakeLastSeen(t.Context()); len(got) != 0 {
 		t.Errorf("second TakeHeard() = %v, want none", got)
 	}
 }

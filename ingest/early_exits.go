@@ -18,7 +18,7 @@ const startupTime = registry.Micros(45 * time.Second / time.Microsecond)
 // mayHaveExitedEarly reports whether a worker without a P2P port may have exited while its engine was starting.
 func mayHaveExitedEarly(reg *registry.Registry, w registry.WorkerInfo) bool {
 	hasOnlyCommandPort := w.Port > 0 && peerURL(w) == ""
-	wasSeenAfterStartup := w.LastHeard-w.Registered >= startupTime
+	wasSeenAfterStartup := w.LastSeen-w.Registered >= startupTime
 	if w.Beats || w.Unverified || !hasOnlyCommandPort || wasSeenAfterStartup {
 		return false
 	}
@@ -34,7 +34,7 @@ func (s *Server) confirmStartedWorkers() {
 	var unconfirmed []registry.WorkerRef
 	for c := range reg.Claims() {
 		isStartupOver := now-c.Registered >= startupTime
-		wasSeenAfterStartup := c.LastHeard-c.Registered >= startupTime
+		wasSeenAfterStartup := c.LastSeen-c.Registered >= startupTime
 		if c.PeerInitURL == "" && isStartupOver && !wasSeenAfterStartup {
 			unconfirmed = append(unconfirmed, c.WorkerRef)
 		}

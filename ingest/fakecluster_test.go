@@ -77,7 +77,7 @@ func (n *fakeNode) Term() uint64 {
 	return n.cluster.term
 }
 
-func (n *fakeNode) AskLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
+func (n *fakeNode) CallLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
 	n.cluster.mu.Lock()
 	leader, rpcFault := n.cluster.leader, n.cluster.rpcFault
 	n.cluster.mu.Unlock()
@@ -109,7 +109,7 @@ func (n *fakeNode) post(path string, body []byte) (status int, resp []byte) {
 // createServers gives every replica a Server without sockets.
 func (c *fakeCluster) createServers(configure func(id int, o *Options)) {
 	for _, n := range c.nodes {
-		o := Options{Submitter: n, State: n, Leader: n, Session: newSession(), PeerAnswers: probeAlwaysSucceeds}
+		o := Options{Submitter: n, State: n, Leader: n, Session: newSession(), PeerResponds: probeAlwaysSucceeds}
 		if configure != nil {
 			configure(n.id, &o)
 		}

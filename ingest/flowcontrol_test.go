@@ -79,7 +79,7 @@ func TestRouter_RespondsWhileLogIsBlocked(t *testing.T) {
 		len(resp.Commands) != 0 {
 		t.Fatalf("heartbeat: got %+v, want no command", resp)
 	}
-	if n := ts.server.Stats().LateAnswers; n != 3 {
+	if n := ts.server.Stats().LateResponses; n != 3 {
 		t.Errorf("LateAnswers = %d, want 3", n)
 	}
 	resume()

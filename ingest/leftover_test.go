@@ -26,7 +26,7 @@ func (m rankMessage) applyTo(reg *registry.Registry) {
 	}
 	stream := registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}
 	reg.ApplyOps(registry.Ops{Stream: stream, Keys: []registry.Key{registry.Key(at)}, At: at})
-	reg.ApplyLivenessReport(registry.LivenessReport{At: at, Heard: []registry.Heard{{WorkerRef: w, Any: at}}})
+	reg.ApplyLivenessReport(registry.LivenessReport{At: at, LastSeen: []registry.LastSeen{{WorkerRef: w, Any: at}}})
 }
 
 // TestLiveness_LeftoverRanks tests that the leader removes rank 1 only if its engine has restarted without it. Worker
@@ -98,7 +98,7 @@ func TestLiveness_LeftoverRanks(t *testing.T) {
 
 			o := livenessReporter{LivenessOptions: LivenessOptions{
 				Log: log, State: log, Logger: hclog.NewNullLogger(),
-				Heard: func(context.Context) []registry.Heard { return nil },
+				TakeLastSeen: func(context.Context) []registry.LastSeen { return nil },
 			}}
 			for range 2 { // The first report marks the suspects.
 				if err := o.commitReport(t.Context(), tt.now*sec, tt.elected*sec); err != nil {

@@ -38,10 +38,10 @@ const neverSuspect = -1
 type LivenessOptions struct {
 	Log   cluster.Log
 	State State
-	// Heard removes and returns the last-seen times that all replicas have recorded since the previous call
-	// (Server.TakeHeard). PutBack requeues the times that could not be committed.
-	Heard   func(context.Context) []registry.Heard
-	PutBack func([]registry.Heard)
+	// TakeLastSeen removes and returns the last-seen times that all replicas have recorded since the previous call
+	// (Server.TakeLastSeen). PutBack requeues the times that could not be committed.
+	TakeLastSeen func(context.Context) []registry.LastSeen
+	PutBack      func([]registry.LastSeen)
 	// Gone returns the silent workers whose processes have exited (Server.Gone). If Gone is nil, workers without
 	// heartbeats never expire.
 	Gone func(silent []registry.WorkerInfo) map[registry.WorkerRef]bool
@@ -140,7 +140,7 @@ func (o *livenessReporter) commitReport(ctx context.Context, now, since registry
 	for _, w := range reg.LeftoverRanks(now - leftoverWait) {
 		plan.Leftovers[w] = true
 	}
-	plan.Heard = o.Heard(ctx)
+	plan.LastSeen = o.TakeLastSeen(ctx)
 	if o.Gone != nil {
 		plan.Gone = o.Gone(plan.silent())
 	}
@@ -153,8 +153,8 @@ func (o *livenessReporter) commitReport(ctx context.Context, now, since registry
 		if _, err := o.Log.Propose(ctx, fsm.EncodeLivenessReport(part)); err != nil {
 			late := 0
 			for _, p := range parts[i:] {
-				o.PutBack(p.Heard) // A duplicate is harmless: the record holds a time, not a count.
-				late += len(p.Heard)
+				o.PutBack(p.LastSeen) // A duplicate is harmless: the record holds a time, not a count.
+				late += len(p.LastSeen)
 			}
 			return fmt.Errorf("commit liveness of %d workers: %w", late, err)
 		}
@@ -184,12 +184,12 @@ func (o *livenessReporter) registryNeedsTime(
 	retentionDue := hasFinishedOperations && now-min(o.reportedAt, totals.Time) >= registry.MaxTick
 	// Lookups rank a worker last only if it was already suspect at the time of the last entry.
 	becomesSuspect := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool {
-		wasSuspect := totals.Time-w.LastHeard > registry.DefaultSuspectAfter
-		isSuspect := now-w.LastHeard > registry.DefaultSuspectAfter
+		wasSuspect := totals.Time-w.LastSeen > registry.DefaultSuspectAfter
+		isSuspect := now-w.LastSeen > registry.DefaultSuspectAfter
 		return isSuspect && !wasSuspect
 	})
 	// After the clock was set back, a report corrects the times that now lie in the future.
-	isAhead := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.LastHeard-now > maxTimeAhead })
+	isAhead := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool { return w.LastSeen-now > maxTimeAhead })
 	return hasRunningTimeouts || retentionDue || becomesSuspect || isAhead
 }
 
@@ -197,7 +197,7 @@ func (o *livenessReporter) registryNeedsTime(
 // last, so that no worker expires before all last-seen times are committed.
 func splitReport(l registry.LivenessReport, maxBytes int) []registry.LivenessReport {
 	blank := l
-	blank.Heard = nil
+	blank.LastSeen = nil
 	blank.Expired = nil
 	parts := []registry.LivenessReport{blank}
 	room := maxBytes
@@ -210,9 +210,9 @@ func splitReport(l registry.LivenessReport, maxBytes int) []registry.LivenessRep
 		room -= cost
 		return &parts[len(parts)-1]
 	}
-	for _, h := range l.Heard {
+	for _, h := range l.LastSeen {
 		p := partFor(h.WorkerRef)
-		p.Heard = append(p.Heard, h)
+		p.LastSeen = append(p.LastSeen, h)
 	}
 	for _, w := range l.Expired {
 		p := partFor(w)
@@ -229,7 +229,7 @@ type reportInputs struct {
 	SuspectAfter registry.Micros // as in registry.LivenessReport
 	SyncTimeout  registry.Micros // as in registry.LivenessReport
 	Workers      []registry.WorkerInfo
-	Heard        []registry.Heard
+	LastSeen     []registry.LastSeen
 	Gone         map[registry.WorkerRef]bool // the workers from silent whose processes have exited
 	Leftovers    map[registry.WorkerRef]bool // the ranks whose engines have restarted without them
 	// Waits is true if something in the registry waits for its time to advance: a running full sync, a move that awaits
@@ -242,7 +242,7 @@ type reportInputs struct {
 // workers send no heartbeats by default and no other messages while idle.
 func (p reportInputs) silent() (silent []registry.WorkerInfo) {
 	for _, w := range p.Workers {
-		if !w.Beats && p.overdue(max(w.Registered, w.LastHeard)) {
+		if !w.Beats && p.overdue(max(w.Registered, w.LastSeen)) {
 			silent = append(silent, w)
 		}
 	}
@@ -257,7 +257,7 @@ func (p reportInputs) overdue(last registry.Micros) bool {
 // buildReport computes the liveness report. It returns false if no entry is needed.
 //
 // The report lists last-seen times only for registered workers. A worker expires if the timeout has passed since its
-// last-seen time in the registry, its last-seen time in Heard, and the start of the term. A worker that never sent
+// last-seen time in the registry, its last-seen time in LastSeen, and the start of the term. A worker that never sent
 // heartbeats must also be in Gone. Leftover ranks expire even without a timeout. No worker becomes suspect until the
 // term is older than SuspectAfter.
 //
@@ -265,8 +265,8 @@ func (p reportInputs) overdue(last registry.Micros) bool {
 // empty report is therefore needed when a worker becomes suspect, at every interval during a sync, and at least once a
 // minute while finished operations are retained.
 func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
-	heard := make(map[registry.WorkerRef]registry.Heard, len(p.Heard))
-	for _, h := range p.Heard {
+	heard := make(map[registry.WorkerRef]registry.LastSeen, len(p.LastSeen))
+	for _, h := range p.LastSeen {
 		heard[h.WorkerRef] = h
 	}
 	report := registry.LivenessReport{At: p.Now, SuspectAfter: p.SuspectAfter, SyncTimeout: p.SyncTimeout}
@@ -279,9 +279,9 @@ func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 	for _, w := range p.Workers {
 		h, wasHeard := heard[w.WorkerRef]
 		if wasHeard {
-			report.Heard = append(report.Heard, h)
+			report.LastSeen = append(report.LastSeen, h)
 		}
-		last := max(w.Registered, w.LastHeard, w.LastHeartbeat, h.Any, h.Heartbeat)
+		last := max(w.Registered, w.LastSeen, w.LastHeartbeat, h.Any, h.Heartbeat)
 		hasTimedOut := p.overdue(last) && (w.Beats || p.Gone[w.WorkerRef])
 		isLeftover := p.Leftovers[w.WorkerRef] && !wasHeard && p.Now-p.Since > leftoverWait
 		if hasTimedOut || isLeftover {
@@ -293,7 +293,8 @@ func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 			due = true
 		}
 	}
-	slices.SortFunc(report.Heard, func(a, b registry.Heard) int { return compareWorkers(a.WorkerRef, b.WorkerRef) })
+	slices.SortFunc(report.LastSeen,
+		func(a, b registry.LastSeen) int { return compareWorkers(a.WorkerRef, b.WorkerRef) })
 	slices.SortFunc(report.Expired, compareWorkers)
-	return report, due || len(report.Heard)+len(report.Expired) > 0
+	return report, due || len(report.LastSeen)+len(report.Expired) > 0
 }

@@ -24,13 +24,13 @@ const sec registry.Micros = 1_000_000
 
 // workerInfo returns a live worker with the times of its registration and of its last message.
 func workerInfo(instance string, registered, seen registry.Micros) registry.WorkerInfo {
-	return registry.WorkerInfo{WorkerRef: workerRef(instance), Registered: registered, LastHeard: seen,
+	return registry.WorkerInfo{WorkerRef: workerRef(instance), Registered: registered, LastSeen: seen,
 		LastHeartbeat: registered, Liveness: registry.Alive}
 }
 
 // lastSeen returns a contact with the times of a worker's last message and of its last heartbeat, which is 0 for none.
-func lastSeen(instance string, seen, heartbeat registry.Micros) registry.Heard {
-	return registry.Heard{WorkerRef: workerRef(instance), Any: seen, Heartbeat: heartbeat}
+func lastSeen(instance string, seen, heartbeat registry.Micros) registry.LastSeen {
+	return registry.LastSeen{WorkerRef: workerRef(instance), Any: seen, Heartbeat: heartbeat}
 }
 
 // TestBuildReport tests that the leader builds a liveness report only when one is needed, and that it lists the right
@@ -42,7 +42,7 @@ func TestBuildReport(t *testing.T) {
 	for _, tt := range []struct {
 		name           string
 		in             reportInputs
-		wantSeen       []registry.Heard
+		wantSeen       []registry.LastSeen
 		wantExpired    []registry.WorkerRef
 		wantNoReport   bool
 		wantNoSuspects bool // the report disables suspicion
@@ -51,11 +51,11 @@ func TestBuildReport(t *testing.T) {
 			in: reportInputs{Now: 1000 * sec, Workers: workers{workerInfo("a", 0, 0)}}},
 		{name: "contacts are sorted",
 			in: reportInputs{Now: 100 * sec, Workers: workers{workerInfo("b", 0, 0), workerInfo("a", 0, 0)},
-				Heard: []registry.Heard{lastSeen("b", 99*sec, 0), lastSeen("a", 98*sec, 97*sec)}},
-			wantSeen: []registry.Heard{lastSeen("a", 98*sec, 97*sec), lastSeen("b", 99*sec, 0)}},
+				LastSeen: []registry.LastSeen{lastSeen("b", 99*sec, 0), lastSeen("a", 98*sec, 97*sec)}},
+			wantSeen: []registry.LastSeen{lastSeen("a", 98*sec, 97*sec), lastSeen("b", 99*sec, 0)}},
 		{name: "unregistered workers are omitted", wantNoReport: true,
 			in: reportInputs{Now: 100 * sec, Workers: workers{workerInfo("a", 0, 0)},
-				Heard: []registry.Heard{lastSeen("stranger", 99*sec, 99*sec)}}},
+				LastSeen: []registry.LastSeen{lastSeen("stranger", 99*sec, 99*sec)}}},
 		{name: "no expiry without a timeout", wantNoReport: true,
 			in: reportInputs{Now: 1e9 * sec, Workers: workers{workerInfo("a", 0, 0)}}},
 		{name: "silent for longer than the timeout",
@@ -67,12 +67,12 @@ func TestBuildReport(t *testing.T) {
 				Workers: workers{suspect(heartbeating(workerInfo("a", 0, 100*sec)))}}},
 		{name: "any message prevents expiry",
 			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))},
-				Heard: []registry.Heard{lastSeen("a", 399*sec, 0)}},
-			wantSeen: []registry.Heard{lastSeen("a", 399*sec, 0)}},
+				LastSeen: []registry.LastSeen{lastSeen("a", 399*sec, 0)}},
+			wantSeen: []registry.LastSeen{lastSeen("a", 399*sec, 0)}},
 		{name: "an old contact does not prevent expiry",
 			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))},
-				Heard: []registry.Heard{lastSeen("a", 50*sec, 0)}},
-			wantSeen:    []registry.Heard{lastSeen("a", 50*sec, 0)},
+				LastSeen: []registry.LastSeen{lastSeen("a", 50*sec, 0)}},
+			wantSeen:    []registry.LastSeen{lastSeen("a", 50*sec, 0)},
 			wantExpired: []registry.WorkerRef{workerRef("a")}},
 		{name: "the timeout starts at the registration",
 			in: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
@@ -113,8 +113,8 @@ func TestBuildReport(t *testing.T) {
 			in: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))}}},
 		{name: "no suspects early in a term, with other contacts", wantNoSuspects: true,
 			in: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0)),
-				workerInfo("b", 0, 0)}, Heard: []registry.Heard{lastSeen("b", 999*sec, 0)}},
-			wantSeen: []registry.Heard{lastSeen("b", 999*sec, 0)}},
+				workerInfo("b", 0, 0)}, LastSeen: []registry.LastSeen{lastSeen("b", 999*sec, 0)}},
+			wantSeen: []registry.LastSeen{lastSeen("b", 999*sec, 0)}},
 		{name: "suspect later in the term",
 			in: reportInputs{Now: 1001 * sec, Since: 940 * sec, Workers: workers{heartbeating(workerInfo("a", 0, 0))}}},
 		{name: "a negative SuspectAfter disables suspicion", wantNoReport: true,
@@ -125,9 +125,9 @@ func TestBuildReport(t *testing.T) {
 			if ok == tt.wantNoReport {
 				t.Fatalf("report needed = %t, want %t", ok, !tt.wantNoReport)
 			}
-			if !reflect.DeepEqual(report.Heard, tt.wantSeen) || !reflect.DeepEqual(report.Expired, tt.wantExpired) {
+			if !reflect.DeepEqual(report.LastSeen, tt.wantSeen) || !reflect.DeepEqual(report.Expired, tt.wantExpired) {
 				t.Errorf("Heard = %v, Expired = %v, want %v and %v",
-					report.Heard, report.Expired, tt.wantSeen, tt.wantExpired)
+					report.LastSeen, report.Expired, tt.wantSeen, tt.wantExpired)
 			}
 			suspectAfter := tt.in.SuspectAfter
 			if tt.wantNoSuspects {
@@ -155,8 +155,8 @@ func newLivenessFixture(t *testing.T) (*memlog.Log, *Server) {
 // runLivenessTask runs the task until the test ends, with a worker timeout of 5 s. It needs a synctest bubble.
 func runLivenessTask(t *testing.T, log *memlog.Log, server *Server, now func() time.Time) {
 	task := LivenessTask(LivenessOptions{
-		Log: log, State: log, PutBack: server.PutBackHeard,
-		Heard: server.TakeHeard, Expired: server.CountExpired,
+		Log: log, State: log, PutBack: server.PutBackLastSeen,
+		TakeLastSeen: server.TakeLastSeen, Expired: server.CountExpired,
 		Interval: time.Second, HealthCheckInterval: time.Hour, WorkerTimeout: 5 * time.Second, Now: now,
 	})
 	ctx, cancel := context.WithCancel(context.Background())
@@ -177,8 +177,8 @@ func TestLivenessTask_RecordsHeartbeatsAndExpiresWorkers(t *testing.T) {
 		at := micros(time.Now())
 		server.recordContact(workerRef("i"), at, true)
 		time.Sleep(1500 * time.Millisecond)
-		if w, _ := log.Registry().Worker(workerRef("i")); w.LastHeartbeat != at || w.LastHeard != at {
-			t.Errorf("LastHeartbeat = %d, LastHeard = %d, want both %d", w.LastHeartbeat, w.LastHeard, at)
+		if w, _ := log.Registry().Worker(workerRef("i")); w.LastHeartbeat != at || w.LastSeen != at {
+			t.Errorf("LastHeartbeat = %d, LastHeard = %d, want both %d", w.LastHeartbeat, w.LastSeen, at)
 		}
 		entries := log.Len()
 		time.Sleep(6 * time.Second)
@@ -230,7 +230,7 @@ func TestLivenessTask_ExpiresOperationsInIdleFleet(t *testing.T) {
 	}
 	entries := log.Len()
 	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: log, State: log, PutBack: server.PutBackHeard, Heard: server.TakeHeard,
+		Log: log, State: log, PutBack: server.PutBackLastSeen, TakeLastSeen: server.TakeLastSeen,
 	}}
 	for now := day; now <= 2*day+3600*sec; now += 20 * sec {
 		testutil.Must(t, o.commitReport(t.Context(), now, day))
@@ -254,7 +254,7 @@ func TestLivenessTask_ExpiresOperationsAmongNoops(t *testing.T) {
 	}
 	commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: "e", Kind: registry.CommandClear, Term: 1, At: day}))
 	commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: "e", State: registry.EventDone, Term: 1, At: day}))
-	o := livenessReporter{LivenessOptions: LivenessOptions{Log: log, State: log, Heard: server.TakeHeard}}
+	o := livenessReporter{LivenessOptions: LivenessOptions{Log: log, State: log, TakeLastSeen: server.TakeLastSeen}}
 	for now := day; now <= 2*day+60*sec; now += 20 * sec {
 		commit(fsm.EncodeTermBegin(registry.TermBegin{Term: 1, At: now}))
 		testutil.Must(t, o.commitReport(t.Context(), now, day))
@@ -270,14 +270,14 @@ func TestLivenessTask_KeepsContactsOnFailure(t *testing.T) {
 	log, server := newLivenessFixture(t)
 	log.SetFault(memlog.Refuse(cluster.ErrNoLeader))
 	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: log, State: log, PutBack: server.PutBackHeard, Now: time.Now, Heard: server.TakeHeard,
+		Log: log, State: log, PutBack: server.PutBackLastSeen, Now: time.Now, TakeLastSeen: server.TakeLastSeen,
 	}}
 	server.recordContact(workerRef("i"), 7, true)
 	if err := o.commitReport(context.Background(), 1, 0); !errors.Is(err, cluster.ErrNoLeader) {
 		t.Fatalf("commitReport() = %v, want ErrNoLeader", err)
 	}
-	want := []registry.Heard{{WorkerRef: workerRef("i"), Any: 7, Heartbeat: 7}}
-	if got := server.TakeHeard(t.Context()); !reflect.DeepEqual(got, want) {
+	want := []registry.LastSeen{{WorkerRef: workerRef("i"), Any: 7, Heartbeat: 7}}
+	if got := server.TakeLastSeen(t.Context()); !reflect.DeepEqual(got, want) {
 		t.Errorf("contacts after the failure: got %v, want %v", got, want)
 	}
 }
@@ -287,7 +287,7 @@ func TestSplitReport(t *testing.T) {
 	report := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
 	for i := range 3000 {
 		w := registry.WorkerRef{Instance: fmt.Sprintf("%s-%d", strings.Repeat("n", fsm.MaxName-5), i), Worker: int64(i)}
-		report.Heard = append(report.Heard, registry.Heard{WorkerRef: w, Any: 1 << 50, Heartbeat: 1 << 50})
+		report.LastSeen = append(report.LastSeen, registry.LastSeen{WorkerRef: w, Any: 1 << 50, Heartbeat: 1 << 50})
 		report.Expired = append(report.Expired, w)
 	}
 	parts := splitReport(report, maxReportBytes)
@@ -302,10 +302,10 @@ func TestSplitReport(t *testing.T) {
 		if p.At != report.At || p.SuspectAfter != report.SuspectAfter || p.SyncTimeout != report.SyncTimeout {
 			t.Errorf("part %d = %+v, want the time and timeouts of the whole report", i, p)
 		}
-		if len(merged.Expired) > 0 && len(p.Heard) > 0 {
+		if len(merged.Expired) > 0 && len(p.LastSeen) > 0 {
 			t.Errorf("part %d has contacts after an expiry, want all contacts first", i)
 		}
-		merged.Heard = append(merged.Heard, p.Heard...)
+		merged.LastSeen = append(merged.LastSeen, p.LastSeen...)
 		merged.Expired = append(merged.Expired, p.Expired...)
 	}
 	if diff := cmp.Diff(report, merged); diff != "" {

@@ -55,8 +55,8 @@ func startServer(t testing.TB, configure func(*Options), beforeServe ...func(*Se
 	o := Options{
 		Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1",
 		PullPorts: []int{AnyPort, AnyPort}, ReplyPort: AnyPort, HeartbeatPort: AnyPort,
-		PeerAnswers: probeAlwaysSucceeds,
-		Logger:      hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug}),
+		PeerResponds: probeAlwaysSucceeds,
+		Logger:       hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug}),
 		// The production timeouts can expire on a busy machine. Tests of these timeouts set their own.
 		LogPatience: waitTimeout, DrainTimeout: waitTimeout, ProposeTimeout: waitTimeout,
 	}
@@ -277,8 +277,8 @@ func (c *fakeClock) advance(by time.Duration) { c.elapsed.Add(int64(by)) }
 func (ts *testServer) reportLiveness(t testing.TB, clock *fakeClock) {
 	t.Helper()
 	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: ts.server.opts.Submitter.(cluster.Log), State: ts.log, Heard: ts.server.TakeHeard,
-		PutBack: ts.server.PutBackHeard, Gone: ts.server.Gone,
+		Log: ts.server.opts.Submitter.(cluster.Log), State: ts.log, TakeLastSeen: ts.server.TakeLastSeen,
+		PutBack: ts.server.PutBackLastSeen, Gone: ts.server.Gone,
 	}}
 	now := micros(clock.now())
 	if err := o.commitReport(t.Context(), now, now); err != nil {

@@ -80,14 +80,14 @@ func (r *simReplica) IsLeader() bool                                      { retu
 
 func (r *simReplica) Term() uint64 { return r.sim.term }
 
-func (r *simReplica) AskLeader(_ context.Context, path string, body []byte) ([]byte, error) {
+func (r *simReplica) CallLeader(_ context.Context, path string, body []byte) ([]byte, error) {
 	leader := r.sim.leader
 	switch {
 	case leader == nil:
 		return nil, cluster.ErrNoLeader
 	case r.partitioned || leader.partitioned:
 		return nil, cluster.ErrUnknownOutcome
-	case path == pathHeard:
+	case path == pathLastSeen:
 		return leader.server.handleContacts(body)
 	default:
 		return leader.server.handleSlotRequest(body)
@@ -148,7 +148,7 @@ const livenessInterval = 5 * time.Second
 // reportLiveness runs one round of the leader's liveness task.
 func (r *simReplica) reportLiveness() {
 	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: r, State: r, Heard: r.server.TakeHeard, PutBack: r.server.PutBackHeard, Gone: r.server.Gone,
+		Log: r, State: r, TakeLastSeen: r.server.TakeLastSeen, PutBack: r.server.PutBackLastSeen, Gone: r.server.Gone,
 		Interval: livenessInterval, WorkerTimeout: r.sim.workerTimeout, SyncTimeout: r.sim.syncTimeout, Now: r.clock,
 	}}
 	if r.sim.workerTimeout > 0 {

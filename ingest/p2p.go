@@ -57,7 +57,7 @@ func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 				n.P2PMisses++
 			}
 			if isLate {
-				n.LateAnswers++
+				n.LateResponses++
 			}
 		})
 		return &lmcache.BatchedP2PLookupRetMsg{LayoutInfo: []lmcache.P2PLayout{layout}}
@@ -252,8 +252,8 @@ func (p *peerPorts) probe(ctx context.Context, target peer) error {
 		if peerURL(w) != target.url || w.Unverified {
 			continue
 		}
-		err := p.opts.PeerAnswers(ctx, target.url, w.Address())
-		if err != nil && target.url == "" && micros(p.opts.Now())-w.LastHeard <= registry.DefaultSuspectAfter {
+		err := p.opts.PeerResponds(ctx, target.url, w.Address())
+		if err != nil && target.url == "" && micros(p.opts.Now())-w.LastSeen <= registry.DefaultSuspectAfter {
 			return errNoEvidence // The engine still sends messages; only its port is closed.
 		}
 		return err

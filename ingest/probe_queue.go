@@ -69,7 +69,7 @@ func probeTargets(workers []registry.WorkerInfo, now time.Time) (silent, active 
 			continue
 		}
 		listed[target] = true
-		if micros(now)-workers[i].LastHeard > registry.DefaultSuspectAfter {
+		if micros(now)-workers[i].LastSeen > registry.DefaultSuspectAfter {
 			silent = append(silent, target)
 		} else {
 			active = append(active, target)

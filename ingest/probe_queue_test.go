@@ -88,7 +88,7 @@ func (f *probeFixture) sendMessagesFor(d time.Duration, instance string) {
 	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(reprobeInterval) {
 		report := registry.LivenessReport{At: micros(time.Now())}
 		for _, w := range reg.Workers(instance) {
-			report.Heard = append(report.Heard, registry.Heard{WorkerRef: w.WorkerRef, Any: report.At})
+			report.LastSeen = append(report.LastSeen, registry.LastSeen{WorkerRef: w.WorkerRef, Any: report.At})
 		}
 		reg.ApplyLivenessReport(report)
 	}

@@ -84,8 +84,8 @@ func TestRegistration_RespondsAfterLogPatience(t *testing.T) {
 		if m, err := lmcache.Decode(out[0].Parts[1]); err != nil || m.Type() != "RegisterRetMsg" {
 			t.Fatalf("response = %v, %v, want RegisterRetMsg", m, err)
 		}
-		if st := s.Stats(); st.LateAnswers != 1 {
-			t.Errorf("LateAnswers = %d, want 1", st.LateAnswers)
+		if st := s.Stats(); st.LateResponses != 1 {
+			t.Errorf("LateAnswers = %d, want 1", st.LateResponses)
 		}
 	})
 }
@@ -97,7 +97,8 @@ func TestRegistration_CommittedWhenQuorumReturns(t *testing.T) {
 	log.SetFault(noQuorum)
 	ts := startServer(t, func(o *Options) { o.Submitter, o.State, o.LogPatience = log, log, 200*time.Millisecond })
 	start := time.Now()
-	w := startSimWorker(t, ts.server.Ports(), func(o *simworker.Options) { o.HeartbeatEvery = 30 * time.Millisecond })
+	w := startSimWorker(t, ts.server.Ports(),
+		func(o *simworker.Options) { o.HeartbeatInterval = 30 * time.Millisecond })
 	if took := time.Since(start); took < 200*time.Millisecond {
 		t.Errorf("got the response after %v, want at least 200ms", took)
 	}
@@ -127,7 +128,7 @@ func TestRegistration_RecoveredByHeartbeat(t *testing.T) {
 	var ports Ports
 	serve := func() (stop func()) {
 		o := Options{Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
-			ReplyPort: AnyPort, HeartbeatPort: AnyPort, PeerAnswers: probeAlwaysSucceeds,
+			ReplyPort: AnyPort, HeartbeatPort: AnyPort, PeerResponds: probeAlwaysSucceeds,
 			LogPatience: 100 * time.Millisecond, DrainTimeout: 10 * time.Millisecond}
 		if ports.Reply != 0 {
 			o.PullPorts, o.ReplyPort, o.HeartbeatPort = ports.Pull, ports.Reply, ports.Heartbeat
@@ -149,7 +150,7 @@ func TestRegistration_RecoveredByHeartbeat(t *testing.T) {
 	}
 	stop := serve()
 	w := startSimWorker(t, ports, func(o *simworker.Options) {
-		o.HeartbeatEvery, o.AnswerTimeout = 50*time.Millisecond, 5*time.Second
+		o.HeartbeatInterval, o.ResponseTimeout = 50*time.Millisecond, 5*time.Second
 	})
 	w.StoreKeys(simworker.LocalCPU, sequentialKeys(500))
 	mustFlush(t, w)
@@ -191,16 +192,16 @@ func TestRegistration_HasReservedQueueSpace(t *testing.T) {
 	}
 	eventually(t, "requests are refused", func() bool {
 		st := ts.server.Stats()
-		return st.Reply.Messages == 11 && st.Refused[RefusedQueueFull] > 0
+		return st.Reply.Messages == 11 && st.Rejected[RejectedQueueFull] > 0
 	})
 	waiting := make([]*client, 10)
 	for i := range waiting {
 		waiting[i] = ts.dialReply()
 		waiting[i].sendRequest(registerMsg(fmt.Sprint("new", i)))
 	}
-	rejectedBefore := ts.server.Stats().Refused[RefusedQueueFull]
+	rejectedBefore := ts.server.Stats().Rejected[RejectedQueueFull]
 	eventually(t, "the registrations are read", func() bool { return ts.server.Stats().Reply.Messages >= 21 })
-	if n := ts.server.Stats().Refused[RefusedQueueFull] - rejectedBefore; n != 0 {
+	if n := ts.server.Stats().Rejected[RejectedQueueFull] - rejectedBefore; n != 0 {
 		t.Errorf("got %d rejected registrations, want 0", n)
 	}
 

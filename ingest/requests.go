@@ -182,7 +182,7 @@ func (a outcomeFuture) wait() (outcome, bool) {
 	case o := <-a.outcomes:
 		return o, true
 	case <-a.timeout:
-		a.stats.count(func(n *Stats) { n.LateAnswers++ })
+		a.stats.count(func(n *Stats) { n.LateResponses++ })
 		return outcome{}, false
 	}
 }

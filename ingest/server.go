@@ -23,14 +23,14 @@ import (
 
 // Server is the worker-facing side of a replica. Call New, Open, Serve and Close, each once and in this order. Close is
 // also needed after a failed Open, or without Serve. Without Open, the Server only handles the requests that other
-// replicas send to the leader. Stats, TakeHeard and PutBackHeard may be called at any time.
+// replicas send to the leader. Stats, TakeLastSeen and PutBackLastSeen may be called at any time.
 type Server struct {
 	opts  Options
 	stats *counters
 	queue *batcher
 
-	warnLimit    loglimit.Limiter                                     // rate-limits the warnings about each sender
-	contacts     leaderrpc.Buffer[registry.WorkerRef, registry.Heard] // last-seen times not yet reported
+	warnLimit    loglimit.Limiter                                        // rate-limits the warnings about each sender
+	contacts     leaderrpc.Buffer[registry.WorkerRef, registry.LastSeen] // last-seen times not yet reported
 	senders      senders
 	peers        peerPorts
 	probeWait    time.Duration // probeWaitTimeout, except in tests
@@ -59,7 +59,7 @@ type Ports struct {
 func New(o Options) *Server {
 	o = o.withDefaults()
 	s := &Server{opts: o, stats: newCounters(), probeWait: probeWaitTimeout,
-		warnLimit:    loglimit.Limiter{Every: senderWarningInterval, Max: maxSenders},
+		warnLimit:    loglimit.Limiter{Interval: senderWarningInterval, Max: maxSenders},
 		slotRequests: make(chan struct{}, maxSlotRequests)}
 	s.lifetime, s.cancel = context.WithCancel(context.Background())
 	s.contacts.Merge = mergeContacts
@@ -196,11 +196,11 @@ func (s *Server) awaitCaughtUp(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 	s.awaitClusterTime(ctx)
-	if s.opts.Whole == nil {
+	if s.opts.CaughtUp == nil {
 		return
 	}
 	select {
-	case <-s.opts.Whole:
+	case <-s.opts.CaughtUp:
 	case <-ctx.Done():
 	}
 }
@@ -208,10 +208,10 @@ func (s *Server) awaitCaughtUp(ctx context.Context) {
 // hasCaughtUp reports whether the state has caught up after the start.
 func (s *Server) hasCaughtUp() bool {
 	select {
-	case <-s.opts.Whole:
+	case <-s.opts.CaughtUp:
 		return true
 	default:
-		return s.opts.Whole == nil
+		return s.opts.CaughtUp == nil
 	}
 }
 
@@ -264,7 +264,7 @@ func listen(kind zmtp.Type, host string, port int, maxFrame int64, flag string) 
 
 // Leader gives access to the replica that leads; *cluster.Node implements it.
 type Leader interface {
-	// After an error from AskLeader, the leader may still have processed the request.
+	// After an error from CallLeader, the leader may still have processed the request.
 	leaderrpc.Leader
 	// Term is the newest term that this replica knows of.
 	Term() uint64
@@ -275,7 +275,7 @@ type onlyReplica struct{}
 
 func (onlyReplica) IsLeader() bool { return true }
 func (onlyReplica) Term() uint64   { return 0 }
-func (onlyReplica) AskLeader(context.Context, string, []byte) ([]byte, error) {
+func (onlyReplica) CallLeader(context.Context, string, []byte) ([]byte, error) {
 	return nil, cluster.ErrIsLeader
 }
 
@@ -287,7 +287,7 @@ const maxPeerBody = 64 << 10
 func (s *Server) PeerHandler() http.Handler {
 	mux := http.NewServeMux()
 	leads := s.opts.Leader.IsLeader
-	mux.Handle("POST "+pathHeard, leaderrpc.Handler(leads, maxPeerBody, s.handleContacts))
+	mux.Handle("POST "+pathLastSeen, leaderrpc.Handler(leads, maxPeerBody, s.handleContacts))
 	mux.Handle("POST "+pathSyncSlot, leaderrpc.Handler(leads, maxPeerBody, s.handleSlotRequest))
 	return mux
 }

@@ -133,7 +133,7 @@ func TestServer_Heartbeats(t *testing.T) {
 	if n := ts.log.Len() - entries; n != 0 {
 		t.Errorf("got %d entries for a known worker's heartbeats, want 0", n)
 	}
-	if h := ts.server.TakeHeard(context.Background()); len(h) != 2 || h[0].Instance != "i" || h[0].Heartbeat == 0 {
+	if h := ts.server.TakeLastSeen(context.Background()); len(h) != 2 || h[0].Instance != "i" || h[0].Heartbeat == 0 {
 		t.Errorf("contacts = %v, want two, starting with the heartbeat of worker i", h)
 	}
 
@@ -201,8 +201,8 @@ func TestServer_AtMostMaxSyncsAtOnce(t *testing.T) {
 		clock.advance(minSyncDuration / 2)
 		requested += len(hb.call(heartbeatMsg(fmt.Sprint(i))).(*lmcache.HeartbeatRetMsg).Commands)
 	}
-	if requested != 2 || ts.server.Stats().SyncsAsked != 2 {
-		t.Errorf("got %d sync commands and SyncsAsked = %d, want 2 and 2", requested, ts.server.Stats().SyncsAsked)
+	if requested != 2 || ts.server.Stats().SyncsRequested != 2 {
+		t.Errorf("got %d sync commands and SyncsAsked = %d, want 2 and 2", requested, ts.server.Stats().SyncsRequested)
 	}
 }
 
@@ -360,7 +360,7 @@ func TestServer_RejectsInvalidMessages(t *testing.T) {
 		&lmcache.FullSyncStartMsg{InstanceID: "i"}, admitMsg(strings.Repeat("x", 2000), "L", 0, 1))
 	eventually(t, "all rejections are counted", func() bool {
 		st := ts.server.Stats()
-		return st.Refused[RefusedOrchestrator] == 3 && st.Refused[RefusedWrongSocket] == 4 &&
+		return st.Rejected[RejectedOrchestrator] == 3 && st.Rejected[RejectedWrongSocket] == 4 &&
 			st.BadFrames[reasonTooLong] == 2
 	})
 	if got := ts.log.Registry().Digest(); got != before {

@@ -30,19 +30,19 @@ type BadFrame struct {
 	Reason lmcache.Reason
 }
 
-// Refusal is the reason why a well-formed message was not accepted.
-type Refusal string
+// Rejection is the reason why a well-formed message was not accepted.
+type Rejection string
 
 const (
-	RefusedOrchestrator Refusal = "orchestrator"  // a command for the controller itself on a worker's socket
-	RefusedWrongSocket  Refusal = "wrong_socket"  // a message that this socket does not accept
-	RefusedQueueFull    Refusal = "queue_full"    // no room in the queue for the log
-	RefusedShuttingDown Refusal = "shutting_down" // arrived after Serve's context had ended
+	RejectedOrchestrator Rejection = "orchestrator"  // a command for the controller itself on a worker's socket
+	RejectedWrongSocket  Rejection = "wrong_socket"  // a message that this socket does not accept
+	RejectedQueueFull    Rejection = "queue_full"    // no room in the queue for the log
+	RejectedShuttingDown Rejection = "shutting_down" // arrived after Serve's context had ended
 )
 
-// Refusals returns every Refusal.
-func Refusals() []Refusal {
-	return []Refusal{RefusedOrchestrator, RefusedWrongSocket, RefusedQueueFull, RefusedShuttingDown}
+// Rejections returns every Rejection.
+func Rejections() []Rejection {
+	return []Rejection{RejectedOrchestrator, RejectedWrongSocket, RejectedQueueFull, RejectedShuttingDown}
 }
 
 // RetryCause is the reason why a batch had to be proposed again.
@@ -92,7 +92,7 @@ type Stats struct {
 	Admits, Evicts uint64                    // received from workers
 	BadFrames      map[lmcache.Reason]uint64 // has every reason, even if it never occurred
 	LastBadFrame   BadFrame                  // the zero value if there has been none
-	Refused        map[Refusal]uint64
+	Rejected       map[Rejection]uint64
 
 	P2PHits, P2PMisses uint64 // P2P lookups that named a peer, and that named none
 
@@ -107,7 +107,7 @@ type Stats struct {
 	Gaps              uint64 // gaps in sequence numbers, in batches from this replica
 	UnknownRecords    uint64 // records from unregistered workers: dropped
 	UnknownOperations uint64 // the operations in them
-	RefusedRecords    uint64 // records from known workers that the registry refused because of its limits
+	RejectedRecords   uint64 // records from known workers that the registry refused because of its limits
 	LateOperations    uint64 // overtaken by what the worker sent to another replica: not applied
 
 	QueueBytes    int // accepted and not yet acknowledged
@@ -117,17 +117,17 @@ type Stats struct {
 	Blocked       uint64        // how often a PULL socket was blocked by a full queue
 
 	PendingMax         int    // limit of unanswered requests per socket
-	LateAnswers        uint64 // requests answered without the log or a peer's port, because it took too long
+	LateResponses      uint64 // requests answered without the log or a peer's port, because it took too long
 	UndeliveredReplies uint64 // the worker was gone or did not read them
-	SyncsAsked         uint64 // full_sync commands sent
+	SyncsRequested     uint64 // full_sync commands sent
 	SyncsNotStarted    uint64 // workers that were asked and did not start within slotTTL; only on the leader
 	SlotsUnanswered    uint64 // requests for a sync slot that the leader did not answer
 
-	// Reports to the leader about workers heard from. HeardSent and HeardTaken count
-	// workers, HeardLate counts requests.
-	HeardSent  uint64 // acknowledged by the leader
-	HeardTaken uint64 // received from other replicas while this one led
-	HeardLate  uint64 // not acknowledged: kept for the next report
+	// Reports to the leader about workers heard from. LastSeenSent and LastSeenTaken count
+	// workers, LastSeenLate counts requests.
+	LastSeenSent  uint64 // acknowledged by the leader
+	LastSeenTaken uint64 // received from other replicas while this one led
+	LastSeenLate  uint64 // not acknowledged: kept for the next report
 
 	// ExpiredWorkers counts the workers that this replica expired while it was the leader.
 	ExpiredWorkers uint64
@@ -149,7 +149,7 @@ func newCounters() *counters {
 		// entry.
 		batchBytes:    histogram.New(64, 256, 1<<10, 4<<10, 16<<10, 64<<10, 128<<10, 256<<10, fsm.MaxEntry),
 		commitSeconds: histogram.New(commits...), forwardSeconds: histogram.New(commits...),
-		all: Stats{BadFrames: zeroCounts(BadReasons()), Refused: zeroCounts(Refusals()),
+		all: Stats{BadFrames: zeroCounts(BadReasons()), Rejected: zeroCounts(Rejections()),
 			Retries: zeroCounts(RetryCauses())},
 	}
 }
@@ -168,7 +168,7 @@ func (c *counters) get() (n Stats) {
 	c.count(func(all *Stats) {
 		n = *all
 		n.BadFrames = maps.Clone(n.BadFrames)
-		n.Refused = maps.Clone(n.Refused)
+		n.Rejected = maps.Clone(n.Rejected)
 		n.Retries = maps.Clone(n.Retries)
 	})
 	return n
@@ -199,8 +199,8 @@ func (n *Stats) countApplied(ops int, r fsm.RecordResult) {
 		n.UnknownOperations += uint64(ops)
 	}
 	n.LateOperations += uint64(r.Ops.Late)
-	if r.Ops.Refused != "" || r.Register.Refused != "" {
-		n.RefusedRecords++
+	if r.Ops.Rejected != "" || r.Register.Rejected != "" {
+		n.RejectedRecords++
 	}
 }
 

@@ -319,11 +319,11 @@ func (s *storm) finish() {
 	keys := s.log.Registry().Totals().Keys
 	s.t.Logf("%d engines, %d keys, %d log entries, heap growth %d KiB, peak queue %d KiB",
 		len(s.engines), keys, s.log.Len(), used>>10, s.peakQueueBytes.Load()>>10)
-	s.t.Logf("%d syncs requested, %d late responses, blocked %d times", st.SyncsAsked, st.LateAnswers, st.Blocked)
+	s.t.Logf("%d syncs requested, %d late responses, blocked %d times", st.SyncsRequested, st.LateResponses, st.Blocked)
 	if used > 64<<20 {
 		s.t.Errorf("heap growth = %d MiB, want at most 64", used>>20)
 	}
-	if st.LostRecords+st.UndeliveredReplies+st.Refused[RefusedQueueFull] > 0 || st.QueueBytes > st.QueueMaxBytes {
+	if st.LostRecords+st.UndeliveredReplies+st.Rejected[RejectedQueueFull] > 0 || st.QueueBytes > st.QueueMaxBytes {
 		s.t.Errorf("stats = %+v, want no losses or rejections, and the queue within its limit", st)
 	}
 }

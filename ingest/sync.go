@@ -109,7 +109,7 @@ func (s *Server) heartbeatCommands(ctx context.Context, w registry.WorkerRef) []
 	if !slot.Granted {
 		return nil
 	}
-	s.stats.count(func(n *Stats) { n.SyncsAsked++ })
+	s.stats.count(func(n *Stats) { n.SyncsRequested++ })
 	return []lmcache.HeartbeatCommand{{CommandType: "full_sync", Reason: &slot.Reason}}
 }
 

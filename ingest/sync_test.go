@@ -397,7 +397,7 @@ func TestSync_AbortUnfreezesEngine(t *testing.T) {
 	if st := e.syncStatus(); !st.CanExitFreeze || st.IsComplete {
 		t.Errorf("status after the abort = %+v, want incomplete with CanExitFreeze", st)
 	}
-	if counts := ts.log.Registry().SyncCounts(); counts.Started != 1 || counts.Failed != 1 {
+	if counts := ts.log.Registry().SyncStats(); counts.Started != 1 || counts.Failed != 1 {
 		t.Errorf("SyncCounts() = %+v, want 1 started and 1 failed", counts)
 	}
 }

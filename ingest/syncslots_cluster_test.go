@@ -28,7 +28,7 @@ type stubFollower struct {
 func (stubFollower) IsLeader() bool { return false }
 func (stubFollower) Term() uint64   { return 1 }
 
-func (l stubFollower) AskLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
+func (l stubFollower) CallLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
 	return l.askLeader(ctx, path, body)
 }
 
@@ -143,7 +143,7 @@ func TestSyncSlots_LimitIsClusterWide(t *testing.T) {
 			}
 			requests := uint64(0)
 			for _, n := range c.nodes {
-				requests += n.server.Stats().SyncsAsked
+				requests += n.server.Stats().SyncsRequested
 			}
 			if requests != workers {
 				t.Errorf("seed %d: got %d commands counted, want %d", seed, requests, workers)

@@ -18,7 +18,7 @@ func startCluster(t *testing.T) (*fakeCluster, [3]*testServer) {
 	c.elect(0)
 	for id, n := range c.nodes {
 		servers[id] = startServer(t, func(o *Options) {
-			o.Submitter, o.State, o.Leader, o.HeardEvery = n, n, n, 20*time.Millisecond
+			o.Submitter, o.State, o.Leader, o.LastSeenInterval = n, n, n, 20*time.Millisecond
 		})
 		n.server = servers[id].server
 	}
@@ -54,8 +54,8 @@ func TestReplicas_WorkerUsesThreeReplicas(t *testing.T) {
 		}
 	}
 	eventually(t, "both followers have forwarded their contacts", func() bool {
-		return servers[0].server.Stats().HeardTaken >= 2 && servers[1].server.Stats().HeardSent >= 1 &&
-			servers[2].server.Stats().HeardSent >= 1
+		return servers[0].server.Stats().LastSeenTaken >= 2 && servers[1].server.Stats().LastSeenSent >= 1 &&
+			servers[2].server.Stats().LastSeenSent >= 1
 	})
 }
 
@@ -119,7 +119,7 @@ func TestReplicas_SyncStatusFromAnotherReplica(t *testing.T) {
 	w := startSimWorker(t, servers[1].server.Ports(), func(o *simworker.Options) {
 		// Events go to replica 1; requests and heartbeats go to replica 2.
 		o.Reply = net.JoinHostPort("127.0.0.1", strconv.Itoa(servers[2].server.Ports().Reply))
-		o.HeartbeatEvery = 30 * time.Millisecond
+		o.HeartbeatInterval = 30 * time.Millisecond
 		o.Sync.BatchKeys, o.Sync.Polls = 100, 1000
 	})
 	state := func() registry.WorkerInfo {

@@ -34,18 +34,18 @@ func (s *Server) rejectBadFrame(reason lmcache.Reason, from origin, err error) {
 
 // rejectMessage counts a message that its socket does not accept.
 func (s *Server) rejectMessage(m lmcache.Message, from origin) {
-	why := RefusedWrongSocket
+	why := RejectedWrongSocket
 	if lmcache.IsOrchestrator(m) {
 		// LMCache would execute these, so anyone who can reach the port could clear caches.
-		why = RefusedOrchestrator
+		why = RejectedOrchestrator
 	}
 	s.rejectWithReason(why, m, from)
 }
 
-func (s *Server) rejectWithReason(why Refusal, m lmcache.Message, from origin) {
+func (s *Server) rejectWithReason(why Rejection, m lmcache.Message, from origin) {
 	s.warnAboutSender(from.address, "worker message rejected", "socket", from.socket, "type", m.Type(), "reason",
 		string(why))
-	s.stats.count(func(n *Stats) { n.Refused[why]++ })
+	s.stats.count(func(n *Stats) { n.Rejected[why]++ })
 }
 
 // notQueued counts a message that could not be queued for the log.
@@ -55,9 +55,9 @@ func (s *Server) notQueued(m lmcache.Message, from origin, err error) {
 		const text = "%s: a name longer than %d bytes, or more keys than a log entry of %d bytes holds: %w"
 		s.rejectBadFrame(reasonTooLong, from, fmt.Errorf(text, m.Type(), fsm.MaxName, fsm.MaxEntry, err))
 	case errors.Is(err, errQueueFull):
-		s.rejectWithReason(RefusedQueueFull, m, from)
+		s.rejectWithReason(RejectedQueueFull, m, from)
 	default:
-		s.stats.count(func(n *Stats) { n.Refused[RefusedShuttingDown]++ })
+		s.stats.count(func(n *Stats) { n.Rejected[RejectedShuttingDown]++ })
 	}
 }
 

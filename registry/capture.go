@@ -88,7 +88,7 @@ func (s *State) sortSets() {
 func (c *captured) captureWorker(w *worker) WorkerState {
 	s := w.WorkerState
 	s.Suspect = w.Suspect.Load()
-	s.LastHeard = w.LastHeard.load()
+	s.LastSeen = w.LastSeen.load()
 	s.PeerInitURL = w.PeerInitURL.Load()
 	for _, st := range w.Streams {
 		s.Streams = append(s.Streams, c.captureStream(st))

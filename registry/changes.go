@@ -62,8 +62,8 @@ type Registration struct {
 
 // RegisterResult is the result of applying a Registration.
 type RegisterResult struct {
-	Known   bool   // the worker was registered before
-	Refused string // why the worker is not registered now; empty when it is
+	Known    bool   // the worker was registered before
+	Rejected string // why the worker is not registered now; empty when it is
 }
 
 // Ops is a run of admits and evicts of one stream, in the worker's order.
@@ -94,10 +94,10 @@ func (b Bitmap) Has(i int) bool { return i>>3 < len(b) && b[i>>3]&(1<<(i&7)) != 
 
 // OpsResult is the result of applying an Ops.
 type OpsResult struct {
-	Unknown bool   // the worker is not registered: everything was dropped
-	Gap     bool   // the numbers did not follow the stream's last one
-	Late    int    // number of operations at the start that came too late and were not applied
-	Refused string // why a known worker's operations were dropped; empty when they were applied
+	Unknown  bool   // the worker is not registered: everything was dropped
+	Gap      bool   // the numbers did not follow the stream's last one
+	Late     int    // number of operations at the start that came too late and were not applied
+	Rejected string // why a known worker's operations were dropped; empty when they were applied
 }
 
 // SyncStart opens a full sync of one stream. The keys known so far stay visible
@@ -144,9 +144,9 @@ type SyncResult struct {
 // since the previous report, and the workers that have expired. The report carries the leader's timeouts, so that
 // replicas with different settings reach the same result.
 type LivenessReport struct {
-	At      Micros
-	Heard   []Heard
-	Expired []WorkerRef
+	At       Micros
+	LastSeen []LastSeen
+	Expired  []WorkerRef
 	// SuspectAfter is the silence after which a worker that sends heartbeats
 	// becomes suspect; 0 means DefaultSuspectAfter, less than 0 never.
 	SuspectAfter Micros
@@ -155,8 +155,8 @@ type LivenessReport struct {
 	SyncTimeout Micros
 }
 
-// Heard holds the times of a worker's last message and of its last heartbeat (LMCache's last_heartbeat_time).
-type Heard struct {
+// LastSeen holds the times of a worker's last message and of its last heartbeat (LMCache's last_heartbeat_time).
+type LastSeen struct {
 	WorkerRef
 	Any       Micros // time of the last message of any kind
 	Heartbeat Micros // time of the last heartbeat; 0 if there was none since the previous report

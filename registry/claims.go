@@ -12,11 +12,11 @@ type Claim struct {
 	Port        int64
 	PeerInitURL string // "" without P2P
 	Registered  Micros
-	LastHeard   Micros // Registered for a restored worker that has not contacted this cluster
+	LastSeen    Micros // Registered for a restored worker that has not contacted this cluster
 
 	// The remaining fields are local hints.
 
-	// LastEvent is the time of the latest cache event, which LastHeard includes only seconds later.
+	// LastEvent is the time of the latest cache event, which LastSeen includes only seconds later.
 	LastEvent Micros
 	AddressHints
 }
@@ -78,9 +78,9 @@ func (r *Registry) ClaimsAt(endpoints []Endpoint) (claims []Claim) {
 
 func (w *worker) claim() Claim {
 	c := Claim{WorkerRef: w.WorkerRef, IP: bareIP(w.IP), Port: w.Port, Registered: w.Registered,
-		LastHeard: w.LastHeard.load(), LastEvent: w.lastEvent, AddressHints: w.addressHints.get()}
-	if w.restored.Load() { // The restore has reset LastHeard, which is no sign of life.
-		c.LastHeard = c.Registered
+		LastSeen: w.LastSeen.load(), LastEvent: w.lastEvent, AddressHints: w.addressHints.get()}
+	if w.restored.Load() { // The restore has reset LastSeen, which is no sign of life.
+		c.LastSeen = c.Registered
 	}
 	if url := w.PeerInitURL.Load(); url != nil {
 		c.PeerInitURL = *url

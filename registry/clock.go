@@ -15,7 +15,7 @@ const setBackWindow = 10 * second
 func (r *Registry) rewindWorkers(at Micros) {
 	isSetBack := false
 	for w := range r.workersOf("") {
-		isSetBack = isSetBack || w.LastHeard.load()-at > setBackWindow
+		isSetBack = isSetBack || w.LastSeen.load()-at > setBackWindow
 	}
 	if !isSetBack {
 		return
@@ -26,8 +26,8 @@ func (r *Registry) rewindWorkers(at Micros) {
 		if w.Registered-at > expiryGrace {
 			ahead = append(ahead, w)
 		}
-		if w.LastHeard.load()-at > expiryGrace {
-			w.LastHeard.store(before)
+		if w.LastSeen.load()-at > expiryGrace {
+			w.LastSeen.store(before)
 			w.LastHeartbeat = min(w.LastHeartbeat, before)
 		}
 	}

@@ -95,7 +95,8 @@ func TestRegistry_ConcurrentReads(t *testing.T) {
 			t.Fatal(err)
 		}
 		s := reg.Snapshot()
-		reg.ApplyLivenessReport(LivenessReport{At: at, Heard: []Heard{{WorkerRef: steady, Any: at, Heartbeat: at}}})
+		reg.ApplyLivenessReport(LivenessReport{At: at,
+			LastSeen: []LastSeen{{WorkerRef: steady, Any: at, Heartbeat: at}}})
 		reg.Sweep(64)
 		s.Release()
 	}

@@ -45,12 +45,12 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 	}
 	switch {
 	case c.ID == "":
-		return EventCreateResult{Refused: "an event needs an id"}
+		return EventCreateResult{Rejected: "an event needs an id"}
 	case c.Term < r.state.Term:
-		return EventCreateResult{Refused: fmt.Sprintf("event %q is of term %d and now is term %d: send it again",
+		return EventCreateResult{Rejected: fmt.Sprintf("event %q is of term %d and now is term %d: send it again",
 			c.ID, c.Term, r.state.Term)}
 	case l.openCount() >= r.opts.MaxOpenEvents:
-		return EventCreateResult{Refused: fmt.Sprintf("%d commands are open, which is the limit: try again later",
+		return EventCreateResult{Rejected: fmt.Sprintf("%d commands are open, which is the limit: try again later",
 			l.openCount())}
 	}
 	e := &EventEntry{Number: r.nextNumber(), Event: Event{

@@ -16,7 +16,7 @@ func TestEvents_HistoryIsBounded(t *testing.T) {
 	var open []string
 	for i := range all {
 		id := fmt.Sprint("e", i)
-		if res := reg.CreateEvent(EventCreate{ID: id, Kind: CommandPin, Term: 1}); res.Refused != "" || res.Existing {
+		if res := reg.CreateEvent(EventCreate{ID: id, Kind: CommandPin, Term: 1}); res.Rejected != "" || res.Existing {
 			t.Fatalf("CreateEvent(%s) = %+v, want a new event", id, res)
 		}
 		if i%5 == 0 {

@@ -39,7 +39,7 @@ type worker struct {
 
 	// Published by the writer.
 	Suspect     atomic.Bool
-	LastHeard   atomicMicros
+	LastSeen    atomicMicros
 	PeerInitURL atomic.Pointer[string]
 
 	// Guarded by Registry.mu, except for the name and the number, which never change.
@@ -48,7 +48,7 @@ type worker struct {
 
 	// Local hints, not replicated; see hints.go.
 	syncsStarted uint64
-	lastEvent    Micros      // of the latest cache event, which LastHeard shows only seconds later
+	lastEvent    Micros      // of the latest cache event, which LastSeen shows only seconds later
 	lastEvicting *EventEntry // the latest command that can evict its chunks, or nil
 	activity     storeActivity
 	duplicates   duplicateDetector
@@ -61,7 +61,7 @@ type worker struct {
 func (w *worker) resetForRegistration(at Micros) {
 	w.Registered = at
 	w.LastHeartbeat = at
-	w.LastHeard.store(at)
+	w.LastSeen.store(at)
 	w.Beats = false
 	w.Adopted = false
 	w.Wanted = ""
@@ -118,12 +118,12 @@ func (w *worker) recordContact(any, heartbeat Micros) {
 		w.Beats = true
 		w.LastHeartbeat = max(w.LastHeartbeat, heartbeat)
 	}
-	w.LastHeard.store(max(w.LastHeard.load(), any, heartbeat))
+	w.LastSeen.store(max(w.LastSeen.load(), any, heartbeat))
 }
 
 // quietSince returns the worker's last-seen time if it is long before now, and otherwise 0.
 func (w *worker) quietSince(now Micros) Micros {
-	if heard := w.LastHeard.load(); now-heard > DefaultSuspectAfter {
+	if heard := w.LastSeen.load(); now-heard > DefaultSuspectAfter {
 		return heard
 	}
 	return 0
@@ -193,7 +193,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	switch {
 	case !known:
 		if refused := r.exceededLimit(g.Instance); refused != "" {
-			return RegisterResult{Refused: refused}
+			return RegisterResult{Rejected: refused}
 		}
 		w = r.addWorker(g.WorkerRef)
 	case w.registeredAfter(g.At) && !overtaken: // a late registration of an earlier process

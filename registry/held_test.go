@@ -30,7 +30,7 @@ func TestHeld(t *testing.T) {
 			{Stream: StreamRef{b, "L"}, Keys: []Key{sharedKey, evictedKey}, At: 2},
 			{Stream: StreamRef{b, "L"}, Keys: []Key{evictedKey}, Evict: Bitmap{1}, At: 2},
 		} {
-			if res := r.ApplyOps(ops); res.Unknown || res.Refused != "" {
+			if res := r.ApplyOps(ops); res.Unknown || res.Rejected != "" {
 				t.Fatalf("ApplyOps() = %+v, want it applied", res)
 			}
 		}

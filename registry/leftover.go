@@ -30,7 +30,7 @@ func (r *Registry) restartWithout(w *worker) (at Micros, ok bool) {
 	if rank0.Adopted || rank0.isSuspect() {
 		return 0, false
 	}
-	lastSeen := max(w.LastHeard.load(), w.lastEvent)
+	lastSeen := max(w.LastSeen.load(), w.lastEvent)
 	if rank0.Registered-lastSeen <= expiryGrace {
 		return 0, false
 	}

@@ -27,7 +27,7 @@ type WorkerInfo struct {
 	PeerInitURL   *string
 	Registered    Micros
 	LastHeartbeat Micros // starts as Registered
-	LastHeard     Micros
+	LastSeen      Micros
 	Beats         bool // the worker has sent heartbeats since it registered
 	// Unregistered is true if the worker is known only from its cache events. Lookups find its chunks, but it gets no
 	// commands and serves no peers until its engine restarts.
@@ -257,7 +257,7 @@ func (w *worker) info(now Micros) WorkerInfo {
 		PeerInitURL:     cloneString(w.PeerInitURL.Load()),
 		Registered:      w.Registered,
 		LastHeartbeat:   w.LastHeartbeat,
-		LastHeard:       w.LastHeard.load(),
+		LastSeen:        w.LastSeen.load(),
 		Beats:           w.Beats,
 		Unregistered:    w.unregistered(),
 		Unverified:      w.restored.Load(),

@@ -17,7 +17,7 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 		r.rewindWorkers(l.At)
 	}
 
-	for _, h := range l.Heard {
+	for _, h := range l.LastSeen {
 		if w := r.workers[h.WorkerRef]; w != nil {
 			// Only a heartbeat confirms the address. A worker that sends none can offer no better proof
 			// than any other message, because it registers only when its engine starts.
@@ -33,7 +33,7 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 		r.expireSyncs(l.At, timeout)
 	}
 	for _, ref := range l.Expired {
-		if w := r.workers[ref]; w != nil && l.At-w.LastHeard.load() > expiryGrace {
+		if w := r.workers[ref]; w != nil && l.At-w.LastSeen.load() > expiryGrace {
 			why := DepartedExpired
 			if _, isLeftover := r.restartWithout(w); isLeftover {
 				why = DepartedDeregistered // The engine is running, so there is no failure to report.
@@ -54,7 +54,7 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 // all restart the timeouts, but none of them is a sign of life.
 func (r *Registry) markSuspects(at, silence Micros) {
 	for w := range r.workersOf("") {
-		w.LastHeard.store(clampFutureTime(w.LastHeard.load(), at))
+		w.LastSeen.store(clampFutureTime(w.LastSeen.load(), at))
 		w.LastHeartbeat = clampFutureTime(w.LastHeartbeat, at)
 		w.Registered = clampFutureTime(w.Registered, at)
 		w.SyncFailed = clampFutureTime(w.SyncFailed, at)
@@ -66,7 +66,7 @@ func (r *Registry) markSuspects(at, silence Micros) {
 			w.lastEvent = 0
 		}
 		staysSuspect := r.state.Level >= Level11 && w.Suspect.Load()
-		hasFallenSilent := silence > 0 && w.Beats && at-w.LastHeard.load() > silence
+		hasFallenSilent := silence > 0 && w.Beats && at-w.LastSeen.load() > silence
 		w.Suspect.Store(staysSuspect || hasFallenSilent)
 	}
 }

@@ -267,7 +267,8 @@ func (f *modelFixture) command(t *rapid.T) {
 func (f *modelFixture) reportLiveness(t *rapid.T) {
 	f.now += rapid.SampledFrom([]registry.Micros{1, second, 6 * second, 50 * second}).Draw(t, "time")
 	report := registry.LivenessReport{
-		At: f.now, SuspectAfter: -1, SyncTimeout: -1, Heard: []registry.Heard{{WorkerRef: drawWorker(t), Any: f.now}},
+		At: f.now, SuspectAfter: -1, SyncTimeout: -1,
+		LastSeen: []registry.LastSeen{{WorkerRef: drawWorker(t), Any: f.now}},
 	}
 	f.reg.ApplyLivenessReport(report)
 	f.variant.ApplyLivenessReport(report)

@@ -97,13 +97,13 @@ func (e *EventCreate) Fields(f *codec.Fields) {
 }
 
 // EventCreateResult is the result of an EventCreate. Event is the operation with the requested ID. Existing is true if
-// that operation already existed, and Conflict is true if it belongs to a different command. Refused is the reason why
+// that operation already existed, and Conflict is true if it belongs to a different command. Rejected is the reason why
 // no operation was created, or "".
 type EventCreateResult struct {
 	Event    Event
 	Existing bool
 	Conflict bool
-	Refused  string
+	Rejected string
 }
 
 // EventRun is the log entry that marks an operation as running. It is valid only in the term that created the

@@ -39,7 +39,7 @@ type Registry struct {
 
 	instanceSlots, workerSlots, streamSlots slotAllocator
 
-	syncs SyncCounts // local, not replicated
+	syncs SyncStats // local, not replicated
 
 	searches sync.Pool
 }

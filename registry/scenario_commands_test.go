@@ -61,10 +61,10 @@ var commands = map[string]func(*interpreter, *arguments) string{
 		l.SuspectAfter = Micros(args.number("suspect-after", 0)) * second
 		l.SyncTimeout = Micros(args.number("sync-timeout", 0)) * second
 		for _, ref := range args.workers("heard") {
-			l.Heard = append(l.Heard, Heard{WorkerRef: ref, Any: in.now})
+			l.LastSeen = append(l.LastSeen, LastSeen{WorkerRef: ref, Any: in.now})
 		}
 		for _, ref := range args.workers("beat") {
-			l.Heard = append(l.Heard, Heard{WorkerRef: ref, Any: in.now, Heartbeat: in.now})
+			l.LastSeen = append(l.LastSeen, LastSeen{WorkerRef: ref, Any: in.now, Heartbeat: in.now})
 		}
 		in.reg.ApplyLivenessReport(l)
 		return ""
@@ -92,8 +92,8 @@ var commands = map[string]func(*interpreter, *arguments) string{
 		switch {
 		case res.Unknown:
 			return "unknown worker"
-		case res.Refused != "":
-			return "refused: " + res.Refused
+		case res.Rejected != "":
+			return "refused: " + res.Rejected
 		}
 		var out []string
 		if res.Late > 0 {
@@ -144,8 +144,8 @@ var commands = map[string]func(*interpreter, *arguments) string{
 			Term: uint64(args.number("term", 0)), At: in.now}
 		binary.BigEndian.PutUint64(c.Fingerprint[:], uint64(args.number("fingerprint", 0)))
 		switch res := in.reg.CreateEvent(c); {
-		case res.Refused != "":
-			return "refused: " + res.Refused
+		case res.Rejected != "":
+			return "refused: " + res.Rejected
 		case res.Conflict:
 			return "conflict with " + formatEvent(res.Event)
 		case res.Existing:
@@ -281,7 +281,7 @@ var commands = map[string]func(*interpreter, *arguments) string{
 				address = "unregistered"
 			}
 			fmt.Fprintf(&b, "%s %s peer %s, %s, heard at %d, sync %s%s, %d keys\n", formatWorker(i.WorkerRef), address,
-				peer, i.Liveness, i.LastHeard/second, i.SyncState, failures, i.Keys)
+				peer, i.Liveness, i.LastSeen/second, i.SyncState, failures, i.Keys)
 			for _, l := range i.Locations {
 				fmt.Fprintf(&b, "  %s: %d keys", shortLocation(l.Location), l.Keys)
 				if l.Numbered {
@@ -348,8 +348,8 @@ func (in *interpreter) register(args *arguments, byHeartbeat bool) string {
 		r.PeerInitURL = &peer
 	}
 	switch res := in.reg.Register(r); {
-	case res.Refused != "":
-		return "refused: " + res.Refused
+	case res.Rejected != "":
+		return "refused: " + res.Rejected
 	case res.Known && !byHeartbeat:
 		return "known"
 	case !res.Known && byHeartbeat:

@@ -86,7 +86,7 @@ type WorkerState struct {
 	PeerInitURL   *string
 	Registered    Micros
 	LastHeartbeat Micros
-	LastHeard     Micros // time of the last message of any kind
+	LastSeen      Micros // time of the last message of any kind
 	Beats         bool   // has sent a heartbeat since it was registered
 	Adopted       bool   // registered implicitly, so it may hold keys that were never reported
 	Suspect       bool   // as of the last liveness report
@@ -120,7 +120,7 @@ func (w *WorkerState) fields(f *codec.Fields) {
 		f.Int(&w.Port)
 	}
 	f.NameIf(peer, "peer url", &w.PeerInitURL)
-	codec.Ints(f, &w.Registered, &w.LastHeartbeat, &w.LastHeard)
+	codec.Ints(f, &w.Registered, &w.LastHeartbeat, &w.LastSeen)
 	f.Name("reason of a full sync", &w.Wanted)
 	codec.Ints(f, &w.SyncFailures)
 	codec.Ints(f, &w.SyncFailed)

@@ -46,7 +46,7 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 	w.lastEvent = max(w.lastEvent, o.At)
 	st, refused := r.openStream(w, o.Stream.Location)
 	if st == nil {
-		return OpsResult{Refused: refused}
+		return OpsResult{Rejected: refused}
 	}
 	// A repeated 0 must be checked by itself; see isRepeatedZero.
 	if st.Sequence.isRepeatedZero(o) && len(o.Keys) > 1 {

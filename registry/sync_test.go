@@ -69,8 +69,8 @@ func TestSyncCounts(t *testing.T) {
 	register()
 	start("worker deregisters")
 	r.Deregister(w, at)
-	want := SyncCounts{Started: 6, Completed: 1, Failed: 2, Replaced: 1, Dropped: 2}
-	if got := r.SyncCounts(); got != want {
+	want := SyncStats{Started: 6, Completed: 1, Failed: 2, Replaced: 1, Dropped: 2}
+	if got := r.SyncStats(); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }

@@ -119,9 +119,9 @@ type SyncStatus struct {
 	MissingBatches []int64 // the first MaxMissingListed of them, ascending
 }
 
-// SyncCounts count full syncs since this registry was made or loaded. They are
+// SyncStats count full syncs since this registry was made or loaded. They are
 // informational: they are in no snapshot or digest, and a restore resets them.
-type SyncCounts struct {
+type SyncStats struct {
 	Started   uint64
 	Completed uint64
 	Failed    uint64 // aborted after a timeout or too many concurrent evicts
@@ -129,9 +129,9 @@ type SyncCounts struct {
 	Dropped   uint64 // discarded because the worker left or restarted
 }
 
-// SyncCounts returns the counts. Started minus the others is the number of syncs running
+// SyncStats returns the counts. Started minus the others is the number of syncs running
 // now, except for those that were already running when this registry was loaded.
-func (r *Registry) SyncCounts() SyncCounts {
+func (r *Registry) SyncStats() SyncStats {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return r.syncs

@@ -123,7 +123,7 @@ func TestSchedule_KeepsIntervalAndRetentionAcrossRestarts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		replica := &fakeSource{snapshot: snapshot}
 		run := func(d time.Duration) *Schedule {
-			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 3, Node: replica, Logger: hclog.NewNullLogger()}
+			s := &Schedule{Dir: dir, Interval: time.Hour, Keep: 3, Node: replica, Logger: hclog.NewNullLogger()}
 			serveFor(t, s, d)
 			return s
 		}
@@ -181,7 +181,7 @@ func TestSchedule_StatsShowFailuresUntilABackupSucceeds(t *testing.T) {
 	snapshot, dir := goldenSnapshot(t), t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		replica := &scriptedSource{fakeSource{snapshot: snapshot}, make(chan error)}
-		s := &Schedule{Dir: dir, Every: time.Hour, Node: replica, Logger: hclog.NewNullLogger()}
+		s := &Schedule{Dir: dir, Interval: time.Hour, Node: replica, Logger: hclog.NewNullLogger()}
 		go func() { _ = s.Serve(t.Context()) }() // ends with the test
 		finish := func(outcome error) Stats {
 			replica.outcomes <- outcome
@@ -211,7 +211,7 @@ func TestSchedule_StatsShowFailuresUntilABackupSucceeds(t *testing.T) {
 func TestSchedule_WaitsForTheClusterToForm(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
-		s := &Schedule{Dir: dir, Every: time.Hour, Node: &fakeSource{err: cluster.ErrStarting},
+		s := &Schedule{Dir: dir, Interval: time.Hour, Node: &fakeSource{err: cluster.ErrStarting},
 			Logger: hclog.NewNullLogger()}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
@@ -242,7 +242,7 @@ func TestSchedule_DeletesOwnPartialAndFutureDatedFiles(t *testing.T) {
 			return err == nil
 		}
 		replica := &fakeSource{snapshot: snapshot, err: cluster.ErrStarting}
-		s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: replica, Logger: hclog.NewNullLogger()}
+		s := &Schedule{Dir: dir, Interval: time.Hour, Keep: 2, Node: replica, Logger: hclog.NewNullLogger()}
 		serveFor(t, s, 3*time.Hour)
 		if stats := s.Stats(); stats.Failures == 0 || stats.Age < 2*time.Hour {
 			t.Errorf("while backups fail: got %+v, want failures and an age over 2h", stats)
@@ -275,7 +275,7 @@ func TestSchedule_NeverDeletesBackupsOfAnotherCluster(t *testing.T) {
 		var log bytes.Buffer
 		run := func(cluster string, d time.Duration) Stats {
 			replica := &fakeSource{snapshot: snapshot, clusterID: cluster}
-			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: replica,
+			s := &Schedule{Dir: dir, Interval: time.Hour, Keep: 2, Node: replica,
 				Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}
 			serveFor(t, s, d)
 			return s.Stats()

@@ -12,7 +12,7 @@ func (s *Schedule) Metrics() prometheus.Collector {
 	return scrape.New(s.Stats, []scrape.Family[Stats]{
 		one("kvctrl_backup_interval_seconds",
 			"Interval between scheduled backups (--backup-every); 0 if scheduled backups are disabled.",
-			scrape.Gauge, func(stats Stats) float64 { return stats.Every.Seconds() }),
+			scrape.Gauge, func(stats Stats) float64 { return stats.Interval.Seconds() }),
 		one("kvctrl_backup_age_seconds",
 			"Age of this replica's newest scheduled backup, or the time since startup if there is no backup yet.",
 			scrape.Gauge, func(stats Stats) float64 { return stats.Age.Seconds() }),

@@ -20,11 +20,11 @@ import (
 // Backups of another cluster are never deleted. If the replicas lost their data and formed a new cluster, those
 // backups are the only remaining copy of the old state.
 type Schedule struct {
-	Dir    string        // backup directory; created if necessary
-	Every  time.Duration // interval between backups
-	Keep   int           // number of backups to keep in addition to the newest one
-	Node   Source
-	Logger hclog.Logger
+	Dir      string        // backup directory; created if necessary
+	Interval time.Duration // interval between backups
+	Keep     int           // number of backups to keep in addition to the newest one
+	Node     Source
+	Logger   hclog.Logger
 	// DataDir is the replica's data directory. If Dir is on the same volume, backups leave room for the replica.
 	DataDir string
 
@@ -46,7 +46,7 @@ type Schedule struct {
 
 // Stats are the statistics of a Schedule.
 type Stats struct {
-	Every    time.Duration // interval between backups
+	Interval time.Duration // interval between backups
 	Age      time.Duration // age of the newest backup, or the time since Serve was called if there is none
 	Size     int64         // bytes of the newest backup
 	Made     uint64        // backups written since Serve was called
@@ -59,7 +59,8 @@ type Stats struct {
 
 const (
 	backupSuffix = ".backup"
-	// A failed backup is retried after firstRetryDelay, and then every retryInterval, unless Schedule.Every is shorter.
+	// A failed backup is retried after firstRetryDelay, and then every retryInterval, unless Schedule.Interval is
+	// shorter.
 	firstRetryDelay = 10 * time.Second
 	retryInterval   = time.Minute
 	// startupTime is how long a replica may take to start or to find its cluster before a backup counts as failed.
@@ -71,7 +72,7 @@ func (s *Schedule) Stats() Stats {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	stats := s.stats
-	stats.Every = s.Every
+	stats.Interval = s.Interval
 	if since := cmp.Or(s.newestAt, s.startedAt); !since.IsZero() {
 		stats.Age = max(time.Since(since), 0)
 	}
@@ -109,8 +110,8 @@ func (s *Schedule) backUpIfDue(ctx context.Context) (wait time.Duration) {
 	s.filesMu.Lock()
 	newestAt := s.refreshNewest()
 	s.filesMu.Unlock()
-	if !newestAt.IsZero() && time.Since(newestAt) < s.Every {
-		return min(s.Every-time.Since(newestAt), s.Every)
+	if !newestAt.IsZero() && time.Since(newestAt) < s.Interval {
+		return min(s.Interval-time.Since(newestAt), s.Interval)
 	}
 	err := s.writeBackup(ctx)
 	switch {
@@ -120,16 +121,16 @@ func (s *Schedule) backUpIfDue(ctx context.Context) (wait time.Duration) {
 			s.stats.ConsecutiveFailures = 0
 			s.stats.LastError = ""
 		})
-		return s.Every
+		return s.Interval
 	case ctx.Err() != nil:
-		return s.Every
+		return s.Interval
 	case errors.Is(err, cluster.ErrStarting) && time.Since(s.startedAt) < startupTime:
 		return time.Second // There is no state to back up yet.
 	}
-	wait = min(retryInterval, s.Every)
+	wait = min(retryInterval, s.Interval)
 	s.withLock(func() {
 		if s.stats.ConsecutiveFailures == 0 {
-			wait = min(firstRetryDelay, s.Every)
+			wait = min(firstRetryDelay, s.Interval)
 		}
 		s.stats.Failures++
 		s.stats.ConsecutiveFailures++
@@ -140,7 +141,7 @@ func (s *Schedule) backUpIfDue(ctx context.Context) (wait time.Duration) {
 }
 
 // refreshNewest finds the newest backup in the directory, records its time and size for Stats, and returns its creation
-// time. The time is zero if there is no backup, or if all backups are dated more than one interval (s.Every) in the
+// time. The time is zero if there is no backup, or if all backups are dated more than one interval in the
 // future. If the directory is unreadable, the previous result is returned.
 func (s *Schedule) refreshNewest() (newestAt time.Time) {
 	names, _, err := s.listFiles()

@@ -98,7 +98,7 @@ func (s *Schedule) isForeign(name string) bool {
 
 // isFutureDated reports whether a creation time is more than one interval in the future, which means that the clock
 // was wrong when the backup was written.
-func (s *Schedule) isFutureDated(at time.Time) bool { return time.Until(at) > s.Every }
+func (s *Schedule) isFutureDated(at time.Time) bool { return time.Until(at) > s.Interval }
 
 // prune deletes this replica's partial files and all of its backups except the newest keep.
 func (s *Schedule) prune(keep int) error {

@@ -24,7 +24,7 @@ func scheduleOnVolume(t *testing.T, capacity *int64) (s *Schedule, files func() 
 		return names
 	}
 	return &Schedule{
-		Dir: dir, DataDir: t.TempDir(), Every: time.Hour, Keep: 24, Logger: hclog.NewNullLogger(),
+		Dir: dir, DataDir: t.TempDir(), Interval: time.Hour, Keep: 24, Logger: hclog.NewNullLogger(),
 		Node:      &fakeSource{snapshot: goldenSnapshot(t), clusterID: "c"},
 		freeBytes: func() int64 { return *capacity - int64(len(files()))*fileCost },
 	}, files
@@ -81,7 +81,7 @@ func TestSchedule_MakeRoomBeforeTheNodeStarts(t *testing.T) {
 
 		capacity = 7 * fileCost
 		restarted := &Schedule{
-			Dir: s.Dir, DataDir: s.DataDir, Every: s.Every, Keep: s.Keep, Node: cluster.New(), Logger: s.Logger,
+			Dir: s.Dir, DataDir: s.DataDir, Interval: s.Interval, Keep: s.Keep, Node: cluster.New(), Logger: s.Logger,
 			freeBytes: s.freeBytes,
 		}
 		restarted.MakeRoom(cluster.Identity{NodeID: "n1", ClusterID: "another"})

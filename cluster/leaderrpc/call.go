@@ -16,12 +16,12 @@ import (
 type Leader interface {
 	// IsLeader reports whether this replica is the leader.
 	IsLeader() bool
-	// AskLeader posts a small request to a peer handler of the leader and returns the response body. It returns
+	// CallLeader posts a small request to a peer handler of the leader and returns the response body. It returns
 	// cluster.ErrIsLeader if this replica is the leader.
-	AskLeader(ctx context.Context, path string, body []byte) ([]byte, error)
+	CallLeader(ctx context.Context, path string, body []byte) ([]byte, error)
 }
 
-// Timeout limits one Call or AskAll.
+// Timeout limits one Call or CallAll.
 const Timeout = 2 * time.Second
 
 // ServeFunc computes the leader's response to a request. It may retain the request.
@@ -32,7 +32,7 @@ type ServeFunc func(request []byte) (response []byte, err error)
 func Call(ctx context.Context, leader Leader, path string, request []byte, serve ServeFunc) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
-	response, err := leader.AskLeader(ctx, path, request)
+	response, err := leader.CallLeader(ctx, path, request)
 	if errors.Is(err, cluster.ErrIsLeader) {
 		return serve(request)
 	}

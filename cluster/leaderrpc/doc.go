@@ -3,5 +3,5 @@
 // Call sends a request to the leader, and Handler serves it there. Buffer collects the updates that a replica sends
 // with its next request. Liveness reports, sync slots and job progress use these.
 //
-// AskAll collects what only each replica knows, such as its lookup rate, its settings or the progress of an erasure.
+// CallAll collects what only each replica knows, such as its lookup rate, its settings or the progress of an erasure.
 package leaderrpc

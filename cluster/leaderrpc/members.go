@@ -8,15 +8,15 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
-// Asker sends requests to other replicas. *cluster.Node implements it.
-type Asker interface {
-	// AskMember posts a small request to a peer handler of the replica with the given ID.
-	AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
+// Caller sends requests to other replicas. *cluster.Node implements it.
+type Caller interface {
+	// CallMember posts a small request to a peer handler of the replica with the given ID.
+	CallMember(ctx context.Context, id, path string, body []byte) ([]byte, error)
 }
 
-// Members is an Asker that also lists the other replicas. *cluster.Node implements it.
+// Members is an Caller that also lists the other replicas. *cluster.Node implements it.
 type Members interface {
-	Asker
+	Caller
 	OtherMembers() []string
 }
 
@@ -30,16 +30,16 @@ type Reply[T any] struct {
 
 var errInvalidResponse = errors.New("invalid response")
 
-// AskAll sends a request to the given replicas at once, and returns their replies in the same order. It waits at most
+// CallAll sends a request to the given replicas at once, and returns their replies in the same order. It waits at most
 // for Timeout.
-func AskAll(ctx context.Context, asker Asker, ids []string, path string, request []byte) []Reply[[]byte] {
+func CallAll(ctx context.Context, asker Caller, ids []string, path string, request []byte) []Reply[[]byte] {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	replies := make([]Reply[[]byte], len(ids))
 	var requests panics.Group
 	for i, id := range ids {
 		requests.Go(func() {
-			response, err := asker.AskMember(ctx, id, path, request)
+			response, err := asker.CallMember(ctx, id, path, request)
 			replies[i] = Reply[[]byte]{Member: id, Value: response, Err: err}
 		})
 	}
@@ -47,10 +47,10 @@ func AskAll(ctx context.Context, asker Asker, ids []string, path string, request
 	return replies
 }
 
-// AskAllJSON is AskAll for handlers that respond with JSON.
-func AskAllJSON[T any](ctx context.Context, asker Asker, ids []string, path string, request []byte) []Reply[T] {
+// CallAllJSON is CallAll for handlers that respond with JSON.
+func CallAllJSON[T any](ctx context.Context, asker Caller, ids []string, path string, request []byte) []Reply[T] {
 	replies := make([]Reply[T], len(ids))
-	for i, raw := range AskAll(ctx, asker, ids, path, request) {
+	for i, raw := range CallAll(ctx, asker, ids, path, request) {
 		replies[i].Member = raw.Member
 		replies[i].Err = raw.Err
 		if raw.Err == nil && json.Unmarshal(raw.Value, &replies[i].Value) != nil {

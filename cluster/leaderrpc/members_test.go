@@ -11,17 +11,17 @@ import (
 // echoingReplicas respond with their IDs, except for those named "hangs".
 type echoingReplicas struct{}
 
-func (echoingReplicas) AskMember(ctx context.Context, id, _ string, _ []byte) ([]byte, error) {
+func (echoingReplicas) CallMember(ctx context.Context, id, _ string, _ []byte) ([]byte, error) {
 	if id == "hangs" {
 		<-ctx.Done()
 	}
 	return []byte(id), ctx.Err()
 }
 
-func TestAskAllJSON_ReplicasThatHangCostOneTimeout(t *testing.T) {
+func TestCallAllJSON_ReplicasThatHangCostOneTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		got := AskAllJSON[int](t.Context(), echoingReplicas{}, []string{"hangs", "2", "hangs", "text", "1"}, "/", nil)
+		got := CallAllJSON[int](t.Context(), echoingReplicas{}, []string{"hangs", "2", "hangs", "text", "1"}, "/", nil)
 		timedOut := Reply[int]{Member: "hangs", Err: context.DeadlineExceeded}
 		want := []Reply[int]{timedOut, {"2", 2, nil}, timedOut, {"text", 0, errInvalidResponse}, {"1", 1, nil}}
 		if took := time.Since(began); !slices.Equal(got, want) || took != Timeout {

@@ -20,8 +20,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/tlsreload"
 )
 
-// DefaultScanEvery is the default interval between the scans of a disk.
-const DefaultScanEvery = time.Hour
+// DefaultScanInterval is the default interval between the scans of a disk.
+const DefaultScanInterval = time.Hour
 
 // scanShutdownGrace is how long a stopping agent waits for its scans, so that they can give up their turn.
 const scanShutdownGrace = 500 * time.Millisecond
@@ -29,8 +29,8 @@ const scanShutdownGrace = 500 * time.Millisecond
 // Options configure an Agent.
 type Options struct {
 	Relay relay.Options
-	// ScanEvery is the interval between the scans of a disk.
-	ScanEvery time.Duration
+	// ScanInterval is the interval between the scans of a disk.
+	ScanInterval time.Duration
 	// MetricsAddr is the address of a listener that serves only /metrics and /healthz, or "" for none.
 	MetricsAddr string
 }
@@ -78,8 +78,8 @@ func New(o Options) (*Agent, error) {
 	o.Relay.WrapProxy = func(next http.RoundTripper) http.RoundTripper { return observer{agent: a, next: next} }
 	var err error
 	a.relay, err = relay.New(o.Relay)
-	if o.ScanEvery < time.Second {
-		err = errors.Join(err, fmt.Errorf("scan interval of %s: want at least 1s", o.ScanEvery))
+	if o.ScanInterval < time.Second {
+		err = errors.Join(err, fmt.Errorf("scan interval of %s: want at least 1s", o.ScanInterval))
 	}
 	if o.MetricsAddr != "" && !listenerr.IsAddress(o.MetricsAddr) {
 		err = errors.Join(err, fmt.Errorf("metrics address %q: want host:port", o.MetricsAddr))

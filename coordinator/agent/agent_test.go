@@ -56,7 +56,7 @@ func withNode(t *testing.T, test func(t *testing.T, n *node)) {
 		n := &node{t: t, reports: map[string]report{}}
 		logger := hclog.New(&hclog.LoggerOptions{Level: hclog.Warn, Output: &n.warnings, Mutex: &n.mu})
 		var err error
-		n.agent, err = New(Options{ScanEvery: time.Hour, Relay: relay.Options{
+		n.agent, err = New(Options{ScanInterval: time.Hour, Relay: relay.Options{
 			Addr: "127.0.0.1:0", Replicas: []string{"http://a", "http://b"}, DataDir: t.TempDir(), Logger: logger,
 		}})
 		if err == nil {

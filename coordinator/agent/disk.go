@@ -69,7 +69,7 @@ func (a *Agent) watchDisk(ctx context.Context, d *disk) {
 		a.recordScan(d, result, err)
 		debug.FreeOSMemory()
 
-		delay := a.opts.ScanEvery - rand.N(a.opts.ScanEvery/10) // Agents that start together drift apart.
+		delay := a.opts.ScanInterval - rand.N(a.opts.ScanInterval/10) // Agents that start together drift apart.
 		if err != nil || !s.sidecar.Settled() {
 			retries++
 			delay = min(delay, scanRetry.Delay(retries))

@@ -52,7 +52,7 @@ func (o observer) heartbeat(req *http.Request, id string) (*http.Response, error
 	if err == nil {
 		status = resp.StatusCode
 	}
-	o.agent.heard(id, credentialsOf(req.Header), status)
+	o.agent.markSeen(id, credentialsOf(req.Header), status)
 	return resp, err
 }
 

@@ -67,9 +67,9 @@ func (a *Agent) registered(r registration, credentials http.Header) {
 	a.addLocked(r, credentials)
 }
 
-// heard records a heartbeat. It is all that an agent sees of a server that registered before the agent started.
+// markSeen records a heartbeat. It is all that an agent sees of a server that registered before the agent started.
 // status is 0 if no replica has responded.
-func (a *Agent) heard(id string, credentials http.Header, status int) {
+func (a *Agent) markSeen(id string, credentials http.Header, status int) {
 	accepted := status/100 == 2
 	refused := status == http.StatusUnauthorized || status == http.StatusForbidden
 	a.mu.Lock()

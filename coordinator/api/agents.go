@@ -25,7 +25,7 @@ const agentReportTTL = 30 * time.Second
 
 // bodyAgentReport is the body of PUT /instances/{id}/agent.
 var bodyAgentReport = rest.Schema{
-	{Name: "backlog_seconds", Kind: rest.KindInt, Most: math.MaxInt32,
+	{Name: "backlog_seconds", Kind: rest.KindInt, Max: math.MaxInt32,
 		Doc: "Age of the oldest undelivered cache event, if delivery is late."},
 	{Name: "rejects_events", Kind: rest.KindBool, Doc: "Whether the agent has recently dropped events."},
 	{Name: "scan_error", Kind: rest.KindString, MaxBytes: 1 << 10, Doc: "Why the server's disk cannot be scanned."},
@@ -34,7 +34,7 @@ var bodyAgentReport = rest.Schema{
 func (s *Server) agentReportRoute() replica.Route {
 	return replica.Route{
 		Method: "PUT", Path: pathInstance + "/agent", Fleet: true, Fields: s.handleAgentReport, Body: bodyAgentReport,
-		Answer: "Heartbeat", Errors: []int{400, 404, 422},
+		Response: "Heartbeat", Errors: []int{400, 404, 422},
 		Summary: "Tell this replica about the problems of an MP server's agent, for 30 seconds",
 	}
 }
@@ -76,7 +76,7 @@ func (s *Server) handleAgentReport(w http.ResponseWriter, r *http.Request, body 
 	if !known {
 		return rest.Problemf(codeUnknownServer, "no such MP server: %.80q", id)
 	}
-	s.agents.put(server.Lease, agentReport{
+	s.agents.put(server.RegistrationID, agentReport{
 		backlog: time.Duration(body["backlog_seconds"].Int()) * time.Second, scanError: body["scan_error"].Str,
 		rejectsEvents: body["rejects_events"].Boolean, receivedAt: s.opts.Now(),
 	})
@@ -87,7 +87,7 @@ func (s *Server) handleAgentReport(w http.ResponseWriter, r *http.Request, body 
 func (s *Server) addAgentProblems(registered []directory.Server, problems *replica.Problems) {
 	reports := s.agents.current(s.opts.Now())
 	for _, server := range registered {
-		report := reports[server.Lease]
+		report := reports[server.RegistrationID]
 		add := func(f problem.Finding) { problems.AddFinding(f.Of(problem.Server, server.ID)) }
 		switch {
 		case report.rejectsEvents:

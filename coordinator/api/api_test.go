@@ -114,7 +114,7 @@ func TestInstances_ListIsCachedUntilFleetChanges(t *testing.T) {
 	dir := &directory.Directory{}
 	for i := range 3000 {
 		dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1),
-			Lease: uint64(i + 1)}, 4)
+			RegistrationID: uint64(i + 1)}, 4)
 	}
 	s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
 		Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
@@ -132,7 +132,7 @@ func TestInstances_ListIsCachedUntilFleetChanges(t *testing.T) {
 	if allocs := testing.AllocsPerRun(10, func() { list() }); allocs > 300 {
 		t.Errorf("got %v allocations per request, want at most 300 for a cached list", allocs)
 	}
-	dir.Register(directory.Registration{ID: "mp-7", IP: "moved", HTTPPort: 1, Lease: 9999}, 4)
+	dir.Register(directory.Registration{ID: "mp-7", IP: "moved", HTTPPort: 1, RegistrationID: 9999}, 4)
 	if !strings.Contains(list(), `"ip":"moved"`) {
 		t.Error("got a list without the server's new address, want the address in it")
 	}
@@ -324,7 +324,7 @@ func TestOpenAPI_DocumentsEveryRouteAndResponse(t *testing.T) {
 			} {
 				time.Sleep(time.Millisecond) // Snapshot names contain the time and must be unique.
 				w := r.send(t, rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
-				err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes())
+				err := doc.Response(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes())
 				if err != nil {
 					t.Errorf("%s %s %s: got %d %.200s, want a documented response: %v",
 						rt.Method, path, body, w.Code, w.Body, err)

@@ -29,10 +29,10 @@ func (s *Server) blendFeature() feature {
 			gauge(prefix+"unique_chunk_contents",
 				"Number of distinct token sequences in the CacheBlend index. A value below the number of indexed "+
 					"chunks means that some sequences are stored more than once.",
-				func(sample *planeSample) int { return sample.blendIndex.Texts }),
+				func(sample *planeSample) int { return sample.blendIndex.Sequences }),
 			gauge(prefix+"namespaces", "Number of namespaces (combinations of model, cache salt and world size) that "+
 				"have chunks in the CacheBlend index.",
-				func(sample *planeSample) int { return sample.blendIndex.Spaces }),
+				func(sample *planeSample) int { return sample.blendIndex.Namespaces }),
 		}
 	}
 	return blendLookup
@@ -54,8 +54,8 @@ func (s *Server) serveBlendLookup(w http.ResponseWriter, bufs *lookupBuffers) (s
 	chunkSize := s.prompts.ChunkSize()
 	bufs.blendMatches = bufs.blendMatches[:0]
 	table := s.opts.Directory.Chunks()
-	space := prompt.Space()
-	space.Tags = s.prompts.ChooseSuffix(chunks.Prompt{Space: space}, nil)
+	space := prompt.Namespace()
+	space.Tags = s.prompts.ChooseSuffix(chunks.Prompt{Namespace: space}, nil)
 	if keyGroups := table.FamiliesIn(space, prompt.World); len(keyGroups) > 0 {
 		var hash []byte
 		isCached := func(chunk *blend.Chunk) bool {

@@ -93,7 +93,7 @@ func (s *Server) handleDiagnose(w http.ResponseWriter, r *http.Request, body res
 	if err := s.prompts.Hash(prompt.Tokens, &search); err != nil {
 		return err
 	}
-	stored := s.lookupSpace(&prompt, &search)
+	stored := s.lookupNamespace(&prompt, &search)
 	prompt.Model = stored.Model
 	prompt.Tags = stored.Tags
 	d := diagnoser{
@@ -183,11 +183,11 @@ func (d *diagnoser) isSuperseded(server string, identity cacheIdentity) bool {
 // findHolders matches the prompt against every stored model and against the engines' own caches. It fills in
 // allHolders, shortfalls and engines.
 func (d *diagnoser) findHolders() {
-	d.matchPrompt(d.request.Space(), d.request.World, true)
+	d.matchPrompt(d.request.Namespace(), d.request.World, true)
 	for _, model := range d.models {
 		isRequested := d.isRequested(model.cacheIdentity)
 		isObsolete := isRequested && d.isSuperseded("", model.cacheIdentity)
-		d.matchPrompt(model.space(), model.World, isRequested && !isObsolete)
+		d.matchPrompt(model.namespace(), model.World, isRequested && !isObsolete)
 		if isRequested {
 			d.shortfalls = append(d.shortfalls, d.Shortfalls...)
 		}

@@ -21,13 +21,13 @@ type engineRank struct {
 
 // matchPrompt matches the prompt against the chunks with exactly the given namespace and world size, and leaves the
 // results in d.Search. If isRequested is true, it also searches the engines' own caches and updates d.engines.
-func (d *diagnoser) matchPrompt(space chunks.Space, worldSize int, isRequested bool) {
+func (d *diagnoser) matchPrompt(space chunks.Namespace, worldSize int, isRequested bool) {
 	var engines []routers.EnginePrefix
 	if isRequested {
 		engines = d.server.findEngines(space, d.request.Tokens, nil)
 		d.hasEngines = d.hasEngines || len(engines) > 0
 	}
-	d.server.prompts.Match(prompts.Selector{Space: space, World: worldSize, ExactTags: true}, engines, &d.Search)
+	d.server.prompts.Match(prompts.Selector{Namespace: space, World: worldSize, ExactTags: true}, engines, &d.Search)
 	for i := range engines {
 		e := &engines[i]
 		if !d.inScope(e.Pod) && !d.inScope(e.Server) && !slices.ContainsFunc(e.OtherServers, d.inScope) {

@@ -110,7 +110,7 @@ type partialChunk struct {
 func (d *diagnoser) mostCompleteCopy(identity cacheIdentity, hash []byte) (best partialChunk) {
 	table := d.server.opts.Directory.Chunks()
 	var found chunks.Found
-	for _, rankGroups := range table.EnginesIn(identity.space()) {
+	for _, rankGroups := range table.EnginesIn(identity.namespace()) {
 		if rankGroups[0].Width != len(hash) || int(rankGroups[0].Ranks>>kvRankWorldSizeShift) != identity.World {
 			continue
 		}

@@ -45,7 +45,7 @@ func BenchmarkDirectory(b *testing.B) {
 		dir := &directory.Directory{}
 		for i := range 8 {
 			dir.Register(directory.Registration{ID: fmt.Sprintf("mp-%d", i), IP: "10.0.0.1", HTTPPort: 8080,
-				Lease: uint64(i + 1)}, 256)
+				RegistrationID: uint64(i + 1)}, 256)
 		}
 		part := chunks.SingleNodeLayout(chunks.Family{Model: "meta-llama/Llama-3.1-8B-Instruct", Width: 32}, world)[0]
 		store := func(i int, hashes []byte) {

@@ -60,16 +60,16 @@ func (s *Server) handleListKeys(w http.ResponseWriter, r *http.Request) error {
 
 // directoryStatsResponse is the response of GET /directory/stats, in LMCache's format.
 type directoryStatsResponse struct {
-	Keys           int64                    `json:"num_keys"`
-	Placements     int64                    `json:"num_placements"`
-	L1KeysByServer map[string]int64         `json:"l1_keys_by_instance"`
-	BlendIndex     directory.FragmentCounts `json:"blend"`
-	BlendEnabled   bool                     `json:"blend_lookup_enabled"`
-	L1Placements   int64                    `json:"l1_count"`
-	L1Bytes        int64                    `json:"l1_size_bytes"`
-	L2Placements   int64                    `json:"l2_count"`
-	L2Bytes        int64                    `json:"l2_size_bytes"`
-	LookupsByType  map[string]lookupStats   `json:"lookups"` // counts only the lookups at this replica
+	Keys           int64                   `json:"num_keys"`
+	Placements     int64                   `json:"num_placements"`
+	L1KeysByServer map[string]int64        `json:"l1_keys_by_instance"`
+	BlendIndex     directory.FragmentStats `json:"blend"`
+	BlendEnabled   bool                    `json:"blend_lookup_enabled"`
+	L1Placements   int64                   `json:"l1_count"`
+	L1Bytes        int64                   `json:"l1_size_bytes"`
+	L2Placements   int64                   `json:"l2_count"`
+	L2Bytes        int64                   `json:"l2_size_bytes"`
+	LookupsByType  map[string]lookupStats  `json:"lookups"` // counts only the lookups at this replica
 }
 
 // handleDirectoryStats handles GET /directory/stats. It reports the size of the index and this replica's lookup
@@ -88,7 +88,7 @@ func (s *Server) handleDirectoryStats(w http.ResponseWriter, _ *http.Request) er
 		LookupsByType:  mapValues(s.lookupCounters, (*lookupCounter).stats),
 	}
 	if response.BlendEnabled {
-		response.BlendIndex = s.opts.Directory.FragmentCounts(true)
+		response.BlendIndex = s.opts.Directory.FragmentStats(true)
 	}
 	return s.WriteJSON(w, http.StatusOK, response)
 }

@@ -30,7 +30,7 @@ func (fixedEngines) Knows(string) bool { return true }
 func TestMatch_AttributesEngineGPUCacheToItsServer(t *testing.T) {
 	dir := &directory.Directory{}
 	for i, id := range []string{"a", "b"} {
-		dir.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 8080, Lease: uint64(i + 1)}, 4)
+		dir.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 8080, RegistrationID: uint64(i + 1)}, 4)
 	}
 	h, err := tokens.New(tokens.Blake3, 4)
 	if err != nil {

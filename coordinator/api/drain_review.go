@@ -105,7 +105,7 @@ func (c *reviewCache) scan(ctx context.Context, eventIDs map[string]string) map[
 // level3Job converts the operation of a drain that ran below format level 4.
 func (c *reviewCache) level3Job(ctx context.Context, operation *registry.Event) directory.Job {
 	id := operation.Source.Instance
-	result := c.opts.Commander.Copied(ctx, operation)
+	result := c.opts.Commander.CopyProgress(ctx, operation)
 	job := directory.Job{Created: operation.Created, Server: directory.ServerProcess{ID: id}}
 	job.Copy.WindowSeconds = c.opts.Directory.CopyMark(id).Window
 	job.CopyProgress.LeftBytes = result.Left

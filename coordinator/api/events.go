@@ -35,14 +35,14 @@ const (
 func (s *Server) eventRoutes() []replica.Route {
 	return []replica.Route{
 		{
-			Method:  "POST",
-			Path:    "/events",
-			Fleet:   true,
-			Handle:  s.handleEvents,
-			Body:    bodyEvents,
-			Answer:  "Taken",
-			Errors:  []int{400, 404, 413, 422, 503},
-			Summary: "Report cache events from MP servers",
+			Method:   "POST",
+			Path:     "/events",
+			Fleet:    true,
+			Handle:   s.handleEvents,
+			Body:     bodyEvents,
+			Response: "Taken",
+			Errors:   []int{400, 404, 413, 422, 503},
+			Summary:  "Report cache events from MP servers",
 		},
 	}
 }
@@ -60,9 +60,9 @@ type eventsResponse struct {
 	Stale      int `json:"stale"`
 	// Queued counts the batches that this replica's outbox has accepted but not committed yet.
 	Queued int `json:"queued,omitempty"`
-	// Refused counts the batches that exceeded a limit of the state, and Limit describes the first such limit.
-	Refused int    `json:"refused,omitempty"`
-	Limit   string `json:"limit,omitempty"`
+	// Rejected counts the batches that exceeded a limit of the state, and Limit describes the first such limit.
+	Rejected int    `json:"refused,omitempty"`
+	Limit    string `json:"limit,omitempty"`
 }
 
 // handleEvents handles POST /events. A 200 response means that each batch is committed or queued in the outbox. The
@@ -165,8 +165,8 @@ func countBatchResults(results []directory.Verdict) (response eventsResponse) {
 			response.Duplicates++
 		case 0: // The batch has no result yet.
 			response.Queued++
-		case directory.Refused:
-			response.Refused++
+		case directory.Rejected:
+			response.Rejected++
 		default:
 			response.Stale++
 		}
@@ -185,7 +185,7 @@ func (s *Server) recordArrivals(batches []directory.Batch) {
 		}
 		s.arrivals.record(batch, now)
 		if server, registered := s.opts.Directory.Server(batch.Instance); registered {
-			s.opts.Heard(batch.Instance, server.Lease)
+			s.opts.RecordHeartbeat(batch.Instance, server.RegistrationID)
 		}
 	}
 }

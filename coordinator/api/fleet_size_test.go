@@ -73,7 +73,7 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 		}
 		system := h.Hashes(nil, sequence(8))
 		for i, id := range ids {
-			r.dir.Register(directory.Registration{ID: id, IP: id, HTTPPort: 8080, Lease: uint64(i + 1)}, 4)
+			r.dir.Register(directory.Registration{ID: id, IP: id, HTTPPort: 8080, RegistrationID: uint64(i + 1)}, 4)
 			report(id, directory.Store, chunks.L1, system)
 			report(id, directory.Store, chunks.L2, system)
 		}

@@ -47,7 +47,7 @@ func TestSumTier(t *testing.T) {
 func TestFleet_ListsSilentAndDepartedServers(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		r.dir.Register(directory.Registration{ID: "new", IP: "10.0.0.1", HTTPPort: 8080, Lease: 1}, 4)
+		r.dir.Register(directory.Registration{ID: "new", IP: "10.0.0.1", HTTPPort: 8080, RegistrationID: 1}, 4)
 		r.dir.Chunks().Store(chunks.Holder{Instance: "gone", Tier: chunks.L2, Backend: "fs"},
 			[]chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
 			[]chunks.Run{{Ranks: 1, Size: 5, Hashes: []byte("12345678")}})

@@ -173,7 +173,7 @@ func TestFootprint_IsCachedUntilFleetChangesOrTTLExpires(t *testing.T) {
 		}
 		for i := range 2 {
 			dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1),
-				Lease: uint64(i + 1)}, 4)
+				RegistrationID: uint64(i + 1)}, 4)
 		}
 		const hashBytes = 8
 		families := []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: hashBytes}}

@@ -31,7 +31,7 @@ func (s *Server) historyStats() history.Counters {
 	counters := history.Counters{
 		Events:  s.opts.Directory.BatchStats().Applied,
 		Commits: s.eventCommits.Snapshot(),
-		Lookups: s.Counts.Seconds("/query", "/directory/lookup", "/directory/match", "/directory/blend-lookup"),
+		Lookups: s.Counters.Seconds("/query", "/directory/lookup", "/directory/match", "/directory/blend-lookup"),
 		Storage: s.storageSample(),
 		Marks:   s.historyMarks(),
 	}

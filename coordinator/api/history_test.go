@@ -12,7 +12,7 @@ import (
 )
 
 func TestHistory_SamplesStorageAndServerStarts(t *testing.T) {
-	eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse("--l2-limit fs=4 --l2-limit s3=10"))}
+	eviction := servers.Eviction{Interval: time.Hour, Policy: new(l2policy.Parse("--l2-limit fs=4 --l2-limit s3=10"))}
 	withCluster(t, replicas{eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		wantStorage := func(want string) {

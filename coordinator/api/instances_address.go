@@ -120,7 +120,8 @@ func (s *Server) deregisterPredecessors(w http.ResponseWriter, r *http.Request, 
 		if predecessor.ID == server.ID || origin == "" || predecessor.Annotations().From != origin {
 			continue
 		}
-		if err := s.commitRemoval(w, r, replica.DefaultHold, predecessor.ID, predecessor.Lease, false); err != nil {
+		err := s.commitRemoval(w, r, replica.DefaultHold, predecessor.ID, predecessor.RegistrationID, false)
+		if err != nil {
 			s.Logger.Warn("cannot deregister an MP server whose address was reused; the old registration remains "+
 				"until it expires",
 				"server", predecessor.ID, "error", err)

@@ -91,7 +91,8 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 		withdrawn := s.opts.Directory.WithdrawnFromP2P(server.ID)
 		// The URL must stay in any case: a server that does not find its own URL in the list drops all of its peers.
 		switch {
-		case withdrawn && dropping.Has(server.Lease), departures.Stage(server.Lease) == departure.Held:
+		case withdrawn && dropping.Has(server.RegistrationID),
+			departures.Stage(server.RegistrationID) == departure.Held:
 			server.MQPort = p2p.DropPort
 			// Only gRPC peers need an invalid ip to drop the server. Other clients read the ip too, so it stays valid
 			// in a fleet that is known to use only ZeroMQ.

@@ -36,7 +36,7 @@ func (s *Server) addRejectedEvents(problems *replica.Problems) {
 // firstExceededLimit describes the limit that caused the first rejected batch of a request, or returns "".
 func (s *Server) firstExceededLimit(batches []directory.Batch, verdicts []directory.Verdict) string {
 	for i, verdict := range verdicts {
-		if verdict == directory.Refused {
+		if verdict == directory.Rejected {
 			return s.opts.Directory.ExceededLimit(batches[i].Instance)
 		}
 	}

@@ -138,7 +138,7 @@ func (s *Server) serveLookupByTokens(out *listWriter, bufs *lookupBuffers) error
 		return err
 	}
 
-	space := s.lookupSpace(&bufs.request, &bufs.search)
+	space := s.lookupNamespace(&bufs.request, &bufs.search)
 	space.Tags = s.prompts.ChooseSuffix(bufs.search.Prompt(space, bufs.request.World), nil)
 	for i := range engineRanks {
 		engineRanks[i].Model = space.Model

@@ -75,18 +75,18 @@ func (s *Server) encodeMatch(bufs *lookupBuffers) error {
 func (s *Server) findPrefixes(bufs *lookupBuffers) error {
 	request := &bufs.request
 	search := &bufs.search
-	selector := prompts.Selector{Space: request.Space(), World: request.World}
+	selector := prompts.Selector{Namespace: request.Namespace(), World: request.World}
 	if s.opts.PodMap() != nil {
-		spaces := s.storedSpaces(selector.Space)
-		selector.Space = spaces[0]
+		spaces := s.storedNamespaces(selector.Namespace)
+		selector.Namespace = spaces[0]
 		if len(spaces) > 1 { // During a rollout, the whole prompt decides between the models with this name.
 			if err := s.prompts.Hash(request.Tokens, search); err != nil {
 				return err
 			}
-			selector.Space = s.lookupSpace(request, search)
+			selector.Namespace = s.lookupNamespace(request, search)
 		}
 	}
-	bufs.engines = s.findEngines(selector.Space, request.Tokens, bufs.engines[:0])
+	bufs.engines = s.findEngines(selector.Namespace, request.Tokens, bufs.engines[:0])
 	return s.prompts.Find(request.Tokens, selector, bufs.engines, search)
 }
 

@@ -53,7 +53,8 @@ func (e EngineMatch) appendJSON(b []byte) []byte {
 
 // findEngines appends to into the prefix of a prompt that each engine holds in its own caches. It skips engines that do
 // not run the model of space, which must have LMCache's model name. An empty model name selects all engines.
-func (s *Server) findEngines(space chunks.Space, tokens []uint32, into []routers.EnginePrefix) []routers.EnginePrefix {
+func (s *Server) findEngines(space chunks.Namespace, tokens []uint32,
+	into []routers.EnginePrefix) []routers.EnginePrefix {
 	if s.opts.Engines == nil {
 		return into
 	}
@@ -83,7 +84,7 @@ func longestEnginesFirst(engines []routers.EnginePrefix) []routers.EnginePrefix 
 // unknown model is "".
 func (s *Server) engineModels() []string {
 	var names []string
-	for _, e := range s.findEngines(chunks.Space{}, nil, nil) {
+	for _, e := range s.findEngines(chunks.Namespace{}, nil, nil) {
 		names = append(names, e.Model)
 	}
 	slices.Sort(names)

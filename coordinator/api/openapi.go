@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// responseSchemas is a JSON object that maps the schema names in replica.Route.Answer to JSON Schemas.
+// responseSchemas is a JSON object that maps the schema names in replica.Route.Response to JSON Schemas.
 //
 //go:embed openapi_schemas.json
 var responseSchemas []byte

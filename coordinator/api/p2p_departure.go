@@ -70,7 +70,7 @@ func (s *Server) awaitPeers(ctx context.Context, server directory.Server) depart
 		case len(peers) == 0, !backoff.Sleep(ctx, peerCheckInterval):
 			return departure.Released
 		}
-		if stage := s.opts.Departures.Stage(server.Lease); stage > departure.Held {
+		if stage := s.opts.Departures.Stage(server.RegistrationID); stage > departure.Held {
 			return stage
 		}
 	}

@@ -34,7 +34,7 @@ type pinObjectJSON struct {
 func (s *Server) describePin(pin directory.PinInfo) pinObjectJSON {
 	var stored *int
 	if hashes, width := s.opts.Directory.PinHashes(pin.Scope.Salt, pin.ID); hashes != nil {
-		prompt := chunks.Prompt{Space: pin.Scope.Space, World: pin.Scope.World, Width: width, Hashes: hashes}
+		prompt := chunks.Prompt{Namespace: pin.Scope.Namespace, World: pin.Scope.World, Width: width, Hashes: hashes}
 		stored = new(min(s.storedChunks(prompt), pin.Chunks))
 	}
 	return pinObjectJSON{
@@ -87,7 +87,7 @@ func parsePinFilter(r *http.Request) (filter pinFilter, err error) {
 func listPins[T any](s *Server, filter pinFilter,
 	list func(model, salt string, offset, limit int) (int, []T)) (total int, page []T) {
 	var models []string
-	for _, space := range s.pinnedSpaces(chunks.Space{Model: filter.model}) {
+	for _, space := range s.pinnedNamespaces(chunks.Namespace{Model: filter.model}) {
 		if !slices.Contains(models, space.Model) {
 			models = append(models, space.Model)
 		}

@@ -50,7 +50,7 @@ func TestProblems_GroupsServersAndReportsTenantOverQuota(t *testing.T) {
 // A new leader knows no heartbeats until it has checked the registrations.
 func TestProblems_AServerThatTheLeaderHasNotCheckedIsNotSilent(t *testing.T) {
 	newLeader := func(o *Options) {
-		o.Silence = func(context.Context) (map[uint64]time.Duration, error) { return nil, nil }
+		o.HeartbeatAges = func(context.Context) (map[uint64]time.Duration, error) { return nil, nil }
 	}
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]

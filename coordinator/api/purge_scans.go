@@ -37,7 +37,7 @@ func (s *Server) purgeScanRoutes() []replica.Route {
 			"Check whether a purge is running, for kvctrld scan --every"),
 		{
 			Method: "POST", Path: diskscan.SearchPath, Fleet: true, Mutate: s.checkInMutation, Body: bodyCheckIn,
-			Params: replica.AdminParams, Answer: "PurgeSearches", Errors: []int{400, 413, 422, 503, 504},
+			Params: replica.AdminParams, Response: "PurgeSearches", Errors: []int{400, 413, 422, 503, 504},
 			Summary: "Get the searches of the running purges and report their results, for kvctrld scan --every",
 		},
 	}

@@ -26,7 +26,7 @@ import (
 // first has the fast path.
 func startTwins(t *testing.T, maxBody int64) (quick, plain *Server) {
 	dir := &directory.Directory{}
-	dir.Register(directory.Registration{ID: "mp-1", IP: "10.0.0.1", HTTPPort: 8080, Lease: 1}, 256)
+	dir.Register(directory.Registration{ID: "mp-1", IP: "10.0.0.1", HTTPPort: 8080, RegistrationID: 1}, 256)
 	hasher, err := tokens.New(tokens.Blake3, 256)
 	if err != nil {
 		t.Fatal(err)

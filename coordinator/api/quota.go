@@ -28,16 +28,16 @@ var fieldQuotaTier = rest.Field{Name: "tier", Kind: rest.KindString, Words: tier
 
 // bodyQuota is the body of PUT /quota/{cache_salt}.
 var bodyQuota = rest.Schema{
-	{Name: "limit_gb", Kind: rest.KindFloat, Required: true, Most: maxQuotaGiB,
+	{Name: "limit_gb", Kind: rest.KindFloat, Required: true, Max: maxQuotaGiB,
 		Doc: "The tenant's L2 quota, in GiB. A quota of 0 evicts all of its unpinned chunks."},
 	fieldQuotaTier,
 }
 
 // bodyDefaultQuota is the body of PUT /quota/config. It also accepts limit_gb, for the tenant named "config".
 var bodyDefaultQuota = rest.Schema{
-	{Name: "default_limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB,
+	{Name: "default_limit_gb", Kind: rest.KindFloat, Nullable: true, Max: maxQuotaGiB,
 		Doc: "The L2 quota of each tenant without its own quota, in GiB. null means no limit."},
-	{Name: "limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB},
+	{Name: "limit_gb", Kind: rest.KindFloat, Nullable: true, Max: maxQuotaGiB},
 	fieldQuotaTier,
 }
 
@@ -58,32 +58,32 @@ func (s *Server) quotaFeature() feature {
 	writeErrors := []int{400, 422, 503, 504}
 	quotas.routes = []replica.Route{
 		{
-			Method:  "PUT",
-			Path:    pathDefaultQuota,
-			Fields:  s.handleSetDefaultQuota,
-			Body:    bodyDefaultQuota,
-			Answer:  "DefaultQuota",
-			Errors:  writeErrors,
-			Summary: "Set the default quota, which applies to tenants without their own quota",
+			Method:   "PUT",
+			Path:     pathDefaultQuota,
+			Fields:   s.handleSetDefaultQuota,
+			Body:     bodyDefaultQuota,
+			Response: "DefaultQuota",
+			Errors:   writeErrors,
+			Summary:  "Set the default quota, which applies to tenants without their own quota",
 		},
 		s.readRoute(pathDefaultQuota, s.handleGetDefaultQuota, "DefaultQuota", "Get the default quota", "tier:quota"),
 		{
-			Method:  "PUT",
-			Path:    pathQuota,
-			Fields:  s.handleSetQuota,
-			Body:    bodyQuota,
-			Answer:  "QuotaChange",
-			Errors:  writeErrors,
-			Summary: "Set a tenant's quota; _default is the tenant without a salt",
+			Method:   "PUT",
+			Path:     pathQuota,
+			Fields:   s.handleSetQuota,
+			Body:     bodyQuota,
+			Response: "QuotaChange",
+			Errors:   writeErrors,
+			Summary:  "Set a tenant's quota; _default is the tenant without a salt",
 		},
 		{
-			Method:  "DELETE",
-			Path:    pathQuota,
-			Handle:  s.handleDeleteQuota,
-			Answer:  "QuotaChange",
-			Params:  []string{"tier:quota"},
-			Errors:  writeErrors,
-			Summary: "Remove a tenant's quota",
+			Method:   "DELETE",
+			Path:     pathQuota,
+			Handle:   s.handleDeleteQuota,
+			Response: "QuotaChange",
+			Params:   []string{"tier:quota"},
+			Errors:   writeErrors,
+			Summary:  "Remove a tenant's quota",
 		},
 		s.readRoute(pathQuota, s.handleGetQuota, "Quota", "Get a tenant's quota and usage", "tier:usage"),
 		s.readRoute("/quota", s.handleGetQuota, "Quotas",

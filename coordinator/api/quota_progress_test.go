@@ -10,7 +10,7 @@ import (
 
 func TestStatus_ClaimsEvictionOnlyWhileItMakesProgress(t *testing.T) {
 	config := replicas{
-		eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
+		eviction: servers.Eviction{Interval: 5 * time.Second, Ratio: 0.2, Watermark: 1},
 	}
 	withCluster(t, config, 3, func(t *testing.T, c *replicas) {
 		confirm := &mpRule{"DELETE", regexp.MustCompile("^/cache/objects$"),

@@ -123,7 +123,7 @@ func (s scenario) replicas(t testing.TB) replicas {
 		timing: liveness.Options{Timeout: seconds("--instance-timeout", 30),
 			CheckInterval: seconds("--health-check-interval", 10)},
 		eviction: servers.Eviction{
-			Every: seconds("--eviction-check-interval", 5), Ratio: s.number(t, "--eviction-ratio", 0.2),
+			Interval: seconds("--eviction-check-interval", 5), Ratio: s.number(t, "--eviction-ratio", 0.2),
 			Watermark: s.number(t, "--trigger-watermark", 1),
 		},
 		keys: strings.Fields(s.Files["key"] + " " + s.Env["LMCACHE_API_KEY"]),

@@ -22,7 +22,7 @@ var codeModelAmbiguous = rest.Define("model_ambiguous", rest.ErrorClass{Status: 
 	Advice: "set model_name and world_size as GET /directory/models lists them"})
 
 // errAmbiguousModel returns the 409 error for a served name that stands for several stored models.
-func errAmbiguousModel(name string, spaces []chunks.Space) error {
+func errAmbiguousModel(name string, spaces []chunks.Namespace) error {
 	names := make([]string, len(spaces))
 	for i, space := range spaces {
 		tag, _ := space.Tags.Get(routers.TagLoRA)
@@ -32,9 +32,9 @@ func errAmbiguousModel(name string, spaces []chunks.Space) error {
 		name, replica.List(names))
 }
 
-// renamedSpaces returns the spaces that the pod map serves under the name space.Model. The name of a LoRA adapter
+// renamedNamespaces returns the spaces that the pod map serves under the name space.Model. The name of a LoRA adapter
 // yields its base model with the adapter's tag.
-func (s *Server) renamedSpaces(space chunks.Space) (renamed []chunks.Space) {
+func (s *Server) renamedNamespaces(space chunks.Namespace) (renamed []chunks.Namespace) {
 	pods := s.opts.PodMap()
 	if pods == nil {
 		return nil
@@ -53,50 +53,52 @@ func (s *Server) renamedSpaces(space chunks.Space) (renamed []chunks.Space) {
 	return renamed
 }
 
-// storedSpaces returns every space that a request may mean, and at least one. A name under which chunks are stored is
-// never translated, so a request in LMCache's own form keeps its meaning.
-func (s *Server) storedSpaces(space chunks.Space) []chunks.Space {
-	if renamed := s.renamedSpaces(space); len(renamed) > 0 && !s.opts.Directory.Chunks().HasModel(space.Model) {
+// storedNamespaces returns every space that a request may mean, and at least one. A name under which chunks are stored
+// is never translated, so a request in LMCache's own form keeps its meaning.
+func (s *Server) storedNamespaces(space chunks.Namespace) []chunks.Namespace {
+	if renamed := s.renamedNamespaces(space); len(renamed) > 0 && !s.opts.Directory.Chunks().HasModel(space.Model) {
 		return renamed
 	}
-	return []chunks.Space{space}
+	return []chunks.Namespace{space}
 }
 
-// likeliestSpaces narrows storedSpaces down for the prompt in search, as when a rollout serves two versions of a model
-// under one name. It prefers a model that the pod map assigns to the given server, then the one that stores most of the
-// prompt, and then one that stores anything. server may be "". Several results mean that the request is ambiguous.
-func (s *Server) likeliestSpaces(space chunks.Space, world int, server string, search *prompts.Search) []chunks.Space {
-	spaces := s.storedSpaces(space)
+// likeliestNamespaces narrows storedNamespaces down for the prompt in search, as when a rollout serves two versions of
+// a model under one name. It prefers a model that the pod map assigns to the given server, then the one that stores
+// most of the prompt, and then one that stores anything. server may be "". Several results mean that the request is
+// ambiguous.
+func (s *Server) likeliestNamespaces(space chunks.Namespace, world int, server string,
+	search *prompts.Search) []chunks.Namespace {
+	spaces := s.storedNamespaces(space)
 	if server != "" {
-		spaces = best(spaces, func(stored chunks.Space) int {
+		spaces = best(spaces, func(stored chunks.Namespace) int {
 			tag, _ := stored.Tags.Get(routers.TagLoRA)
 			return score(s.opts.PodMap().RequestName(server, routers.JoinLoRATag(stored.Model, tag)) == space.Model)
 		})
 	}
-	spaces = best(spaces, func(stored chunks.Space) int { return s.storedChunks(search.Prompt(stored, world)) })
-	return best(spaces, func(stored chunks.Space) int {
+	spaces = best(spaces, func(stored chunks.Namespace) int { return s.storedChunks(search.Prompt(stored, world)) })
+	return best(spaces, func(stored chunks.Namespace) int {
 		return score(s.opts.Directory.Chunks().HasModel(stored.Model))
 	})
 }
 
-// lookupSpace returns the space in which a lookup searches for the prompt in search.
-func (s *Server) lookupSpace(request *wire.Lookup, search *prompts.Search) chunks.Space {
+// lookupNamespace returns the space in which a lookup searches for the prompt in search.
+func (s *Server) lookupNamespace(request *wire.Lookup, search *prompts.Search) chunks.Namespace {
 	if s.opts.PodMap() == nil { // saves an allocation
-		return request.Space()
+		return request.Namespace()
 	}
-	return s.likeliestSpaces(request.Space(), request.World, "", search)[0]
+	return s.likeliestNamespaces(request.Namespace(), request.World, "", search)[0]
 }
 
 // resolveModel replaces a served name in the prompt of a command to an MP server with the stored name. It fails if the
 // name is ambiguous.
 func (s *Server) resolveModel(prompt *wire.Lookup, server string) error {
-	spaces := s.storedSpaces(prompt.Space())
+	spaces := s.storedNamespaces(prompt.Namespace())
 	if len(spaces) > 1 {
 		var search prompts.Search
 		if err := s.prompts.Hash(prompt.Tokens, &search); err != nil {
 			return err
 		}
-		spaces = s.likeliestSpaces(prompt.Space(), prompt.World, server, &search)
+		spaces = s.likeliestNamespaces(prompt.Namespace(), prompt.World, server, &search)
 	}
 	if len(spaces) > 1 {
 		return errAmbiguousModel(prompt.Model, spaces)
@@ -123,9 +125,9 @@ func (s *Server) storedChunks(prompt chunks.Prompt) (n int) {
 	table := s.opts.Directory.Chunks()
 	worlds := s.worldSizesOf(prompt.Model, prompt.World)
 	var families []chunks.Family
-	for _, prompt.Tags = range s.prompts.Variants(prompt.Space, nil) {
+	for _, prompt.Tags = range s.prompts.Variants(prompt.Namespace, nil) {
 		for _, world := range worlds {
-			families = append(families, table.FamiliesIn(prompt.Space, world)...)
+			families = append(families, table.FamiliesIn(prompt.Namespace, world)...)
 		}
 	}
 	families = slices.DeleteFunc(families, func(f chunks.Family) bool { return f.Width != prompt.Width })

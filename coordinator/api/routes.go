@@ -23,13 +23,13 @@ func (s *Server) readRoute(path string, handle rest.Handler, responseSchema, sum
 		return handle(w, r)
 	}
 	return replica.Route{
-		Method:  "GET",
-		Path:    path,
-		Handle:  waitAndHandle,
-		Answer:  responseSchema,
-		Summary: summary,
-		Params:  slices.Concat(params, replica.ReadParams),
-		Errors:  []int{422, 503},
+		Method:   "GET",
+		Path:     path,
+		Handle:   waitAndHandle,
+		Response: responseSchema,
+		Summary:  summary,
+		Params:   slices.Concat(params, replica.ReadParams),
+		Errors:   []int{422, 503},
 	}
 }
 
@@ -43,14 +43,14 @@ func withNotFound(route replica.Route) replica.Route {
 // requires only the read role. Unlike with readRoute, handle must wait for the requested consistency itself.
 func postReadRoute(path string, handle rest.Handler, body rest.Schema, responseSchema, summary string) replica.Route {
 	return replica.Route{
-		Method:  "POST",
-		Path:    path,
-		Role:    access.Read,
-		Handle:  handle,
-		Body:    body,
-		Answer:  responseSchema,
-		Summary: summary,
-		Params:  replica.ReadParams,
-		Errors:  []int{400, 413, 422, 503},
+		Method:   "POST",
+		Path:     path,
+		Role:     access.Read,
+		Handle:   handle,
+		Body:     body,
+		Response: responseSchema,
+		Summary:  summary,
+		Params:   replica.ReadParams,
+		Errors:   []int{400, 413, 422, 503},
 	}
 }

@@ -42,7 +42,7 @@ func TestStorage_ReportsWhatKeepsALimitFromHolding(t *testing.T) {
 			want:   "pool_limit_held",
 		},
 	} {
-		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse(tt.limits))}
+		eviction := servers.Eviction{Interval: time.Hour, Policy: new(l2policy.Parse(tt.limits))}
 		withCluster(t, replicas{eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
@@ -94,7 +94,7 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 		"confirmed by a scan": {limit: "3", confirmed: true},
 		"far below the limit": {limit: "1GiB"},
 	} {
-		eviction := servers.Eviction{Every: time.Hour, Policy: new(l2policy.Parse("--l2-limit " + tt.limit))}
+		eviction := servers.Eviction{Interval: time.Hour, Policy: new(l2policy.Parse("--l2-limit " + tt.limit))}
 		withCluster(t, replicas{eviction: eviction}, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			var update topology.Update
@@ -126,9 +126,9 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 func TestStorage_ACrashedServerRaisesNoStall(t *testing.T) {
 	var silence atomic.Int64
 	withSilence := func(o *Options) {
-		o.Silence = func(context.Context) (map[uint64]time.Duration, error) {
+		o.HeartbeatAges = func(context.Context) (map[uint64]time.Duration, error) {
 			server, _ := o.Directory.Server("mp-1")
-			return map[uint64]time.Duration{server.Lease: time.Duration(silence.Load())}, nil
+			return map[uint64]time.Duration{server.RegistrationID: time.Duration(silence.Load())}, nil
 		}
 	}
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {

@@ -22,7 +22,7 @@ func BenchmarkTenants(b *testing.B) {
 	dir := &directory.Directory{}
 	for i := range servers {
 		dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: 8080,
-			Lease: uint64(i + 1)}, 256)
+			RegistrationID: uint64(i + 1)}, 256)
 	}
 	hashes := make([]byte, 4*32)
 	for i := range tenants {

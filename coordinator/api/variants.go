@@ -21,7 +21,7 @@ import (
 // as the request names them, and is not empty.
 func (s *Server) selectForDelete(ctx context.Context, r servers.Request, prompt []chunks.Key,
 	world int) (servers.Selection, error) {
-	space := prompt[0].Space()
+	space := prompt[0].Namespace()
 	if space.Tags.Suffix() != "" {
 		return servers.Selection{Keys: prompt}, nil
 	}
@@ -87,12 +87,12 @@ func (s *Server) hasCompleteIndex(serverID, tier string) bool {
 
 // suffixChooser returns the servers.Request.ChooseSuffix of a prefetch. It does not keep the prompt's token IDs.
 func (s *Server) suffixChooser(prompt wire.Lookup) func([]attached.Engine) chunks.Tags {
-	hashed := chunks.Prompt{Space: prompt.Space(), World: max(prompt.World, 1)}
+	hashed := chunks.Prompt{Namespace: prompt.Namespace(), World: max(prompt.World, 1)}
 	// The hashes only decide between several suffixes.
 	if running, complete := s.opts.Directory.Attached().Running(prompt.Model); !complete || len(running) > 1 {
 		var search prompts.Search
 		if s.prompts.Hash(prompt.Tokens, &search) == nil {
-			hashed = search.Prompt(hashed.Space, hashed.World)
+			hashed = search.Prompt(hashed.Namespace, hashed.World)
 		}
 	}
 	return func(engines []attached.Engine) chunks.Tags {

@@ -44,8 +44,8 @@ func (t *Table) HasAdapterChunks(model string) bool {
 	return false
 }
 
-// HasSpace reports whether any chunk is stored with exactly the model, salt and tags of a namespace.
-func (t *Table) HasSpace(s Space) bool {
+// HasNamespace reports whether any chunk is stored with exactly the model, salt and tags of a namespace.
+func (t *Table) HasNamespace(s Namespace) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for f := range t.shapesByModel[s.Model] {
@@ -58,18 +58,18 @@ func (t *Table) HasSpace(s Space) bool {
 	return false
 }
 
-// Spaces returns the number of distinct pairs of a namespace and a world size that have placements.
-func (t *Table) Spaces() int {
+// Namespaces returns the number of distinct pairs of a namespace and a world size that have placements.
+func (t *Table) Namespaces() int {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	type spaceAndWorld struct {
-		Space
+		Namespace
 		worldSize int64
 	}
 	seen := map[spaceAndWorld]bool{}
 	for id := range t.families.entries {
 		if family := &t.families.entries[id]; family.value.stored.keys > 0 {
-			seen[spaceAndWorld{Space: family.key.Space(), worldSize: family.key.worldSize()}] = true
+			seen[spaceAndWorld{Namespace: family.key.Namespace(), worldSize: family.key.worldSize()}] = true
 		}
 	}
 	return len(seen)
@@ -77,7 +77,7 @@ func (t *Table) Spaces() int {
 
 // FamiliesIn returns the key families of a namespace that have placements from engines with the given world size, in
 // no particular order. The result covers all object groups, all ranks and any number of ranks per node.
-func (t *Table) FamiliesIn(s Space, worldSize int) (families []Family) {
+func (t *Table) FamiliesIn(s Namespace, worldSize int) (families []Family) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for f := range t.shapesByModel[s.Model] {

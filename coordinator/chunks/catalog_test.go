@@ -45,7 +45,7 @@ func TestFamiliesIn_CoversAllRanksAndGroupsOfOneWorldSize(t *testing.T) {
 		{model: "n", world: 1, hash: "x", want: false},
 		{model: "m", world: 256 + 20, hash: "x", want: false}, // The world size must not be truncated to 8 bits.
 	} {
-		families := table.FamiliesIn(Space{Model: test.model, Salt: "t"}, test.world)
+		families := table.FamiliesIn(Namespace{Model: test.model, Salt: "t"}, test.world)
 		if got := table.Has(families, []byte(test.hash)); got != test.want {
 			t.Errorf("model %q, world size %d: got Has(%q) = %t, want %t",
 				test.model, test.world, test.hash, got, test.want)
@@ -54,7 +54,7 @@ func TestFamiliesIn_CoversAllRanksAndGroupsOfOneWorldSize(t *testing.T) {
 }
 
 func TestSpaces_CountsEachWorldSizeSeparately(t *testing.T) {
-	if got := newTableWithThreeSpaces().Spaces(); got != 3 {
+	if got := newTableWithThreeSpaces().Namespaces(); got != 3 {
 		t.Errorf("got %d namespaces, want 3", got)
 	}
 }
@@ -72,7 +72,7 @@ func TestClaims_CoversOnlyGroupZeroAndFirstBlockOfRanks(t *testing.T) {
 
 func TestTable_QueriesIgnoreHiddenAndDroppedServers(t *testing.T) {
 	table := newTableWithThreeSpaces()
-	families := table.FamiliesIn(Space{Model: "m", Salt: "t"}, 2)
+	families := table.FamiliesIn(Namespace{Model: "m", Salt: "t"}, 2)
 	table.Hide("a")
 	if table.Has(families, []byte("x")) {
 		t.Error("got Has true for a chunk of a hidden server, want false")
@@ -84,7 +84,7 @@ func TestTable_QueriesIgnoreHiddenAndDroppedServers(t *testing.T) {
 	if got := len(slices.Collect(table.Claims())); got != 0 {
 		t.Errorf("got %d claims after the only server was dropped, want 0", got)
 	}
-	if got := table.Spaces(); got != 0 {
+	if got := table.Namespaces(); got != 0 {
 		t.Errorf("got %d namespaces after the only server was dropped, want 0", got)
 	}
 }

@@ -76,7 +76,7 @@ func (c *Coverage) Extend(start int, owners ...int) Prefix {
 // scan, c holds the result and Cover calls visit, without the table's lock. The tags of p must match exactly. maxStart
 // is the largest start that the caller will pass to Coverage.Extend.
 func (t *Table) Cover(p Prompt, maxStart int, c *Coverage, visit func()) {
-	for _, layout := range t.EnginesIn(p.Space) {
+	for _, layout := range t.EnginesIn(p.Namespace) {
 		worldSize := int(layout[0].worldSize())
 		if layout[0].Width == p.Width && (p.World == 0 || worldSize == p.World) {
 			t.fillCoverage(c, layout, p.Hashes, maxStart)

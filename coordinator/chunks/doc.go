@@ -7,7 +7,7 @@
 // docs/glossary.md defines chunk, rank, tier, pool and the other general terms. This package adds the following:
 //
 //   - A key (Key) identifies one GPU rank's part of a chunk, and a placement is one stored copy of a key.
-//   - A namespace (Space) is a model, a tenant and a set of tags.
+//   - A namespace is a model, a tenant and a set of tags.
 //   - An object group is a set of model layers that LMCache stores as one object. Most models have only group 0. A
 //     hybrid model has one group for each kind of layer, such as full attention and sliding window.
 //   - A key family (Family) is the set of keys that differ only in chunk hash and in rank, within one block of 16

@@ -84,7 +84,7 @@ func (f *Family) startsAtRankZero() bool { return f.Ranks>>globalRankShift&kvRan
 // WorldSizes returns the world sizes with which any tenant stores a model, in ascending order. The result is the same
 // on all replicas.
 func (t *Table) WorldSizes(model string) (worlds []int) {
-	for _, layout := range t.EnginesIn(Space{Model: model}) {
+	for _, layout := range t.EnginesIn(Namespace{Model: model}) {
 		worlds = append(worlds, int(layout[0].Ranks>>worldSizeShift))
 	}
 	return slices.Compact(worlds)

@@ -82,7 +82,7 @@ func (t *Table) releaseShape(f *Family, stats *shapeStats) {
 //
 // The layouts are inferred from the chunks of all tenants. Their families carry the tenant and the tags of s, and do
 // not necessarily have placements.
-func (t *Table) EnginesIn(s Space) [][]RankSet {
+func (t *Table) EnginesIn(s Namespace) [][]RankSet {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	return t.inferLayouts(s)
@@ -93,7 +93,7 @@ func (t *Table) EnginesIn(s Space) [][]RankSet {
 const maxObjectGroups = 32
 
 // inferLayouts returns the engine layouts of a namespace, as described at EnginesIn. The caller must hold t.mu.
-func (t *Table) inferLayouts(s Space) (layouts [][]RankSet) {
+func (t *Table) inferLayouts(s Namespace) (layouts [][]RankSet) {
 	var sets []RankSet
 	for family, stats := range t.shapesByModel[s.Model] {
 		family.Salt = s.Salt

@@ -20,7 +20,7 @@ type Scope struct {
 	NowMinute, WindowMinutes int64
 	// Pinned, if not nil, names chunks that the scan covers however long they have been idle. It runs under the table's
 	// lock, and must not keep the hash.
-	Pinned func(space Space, hash []byte) bool
+	Pinned func(space Namespace, hash []byte) bool
 }
 
 // Trust describes how far a scan may rely on the copies of one server.
@@ -131,7 +131,7 @@ func (s *ownerScan) isPinned(rowNum uint32, row *rows.Row) bool {
 	}
 	family := &s.table.families.entries[row.Family()].key
 	s.hash = s.table.appendHash(s.hash[:0], row, s.table.longHashes[rowNum])
-	return s.scope.Pinned(Space{Model: family.Model, Salt: family.Salt, Tags: family.Tags}, s.hash)
+	return s.scope.Pinned(Namespace{Model: family.Model, Salt: family.Salt, Tags: family.Tags}, s.hash)
 }
 
 // groupByOwner sets s.rowOwners, and each owner's ranks and sizes, from the visible records of a new current row.

@@ -8,7 +8,7 @@ import (
 
 // Prompt is a prefix query: the chunk hashes of a prompt, with the namespace and the kind of engine to match.
 type Prompt struct {
-	Space
+	Namespace
 	World  int    // the engine's world size, or 0 to match any
 	Width  int    // length of each chunk hash in bytes
 	Hashes []byte // concatenated chunk hashes, starting with the prompt's first chunk

@@ -10,7 +10,7 @@ import (
 // Usage, it includes hidden placements, and leaves Salt empty. match runs under the table's lock.
 //
 // Cost: linear in the number of (holder, key family) pairs. No rows are read.
-func (t *Table) UsageIn(match func(Space) bool) (result []Usage) {
+func (t *Table) UsageIn(match func(Namespace) bool) (result []Usage) {
 	indexOf := map[storageKey]int{}
 	holderID := 0
 	for more := true; more; {
@@ -20,7 +20,7 @@ func (t *Table) UsageIn(match func(Space) bool) (result []Usage) {
 				holder := &t.holders.entries[holderID].value
 				numRead += 1 + len(holder.usage)
 				for familyID, usage := range holder.usage {
-					if usage.keys == 0 || !match(t.families.entries[familyID].key.Space()) {
+					if usage.keys == 0 || !match(t.families.entries[familyID].key.Namespace()) {
 						continue
 					}
 					key := holder.storageKey()
@@ -46,7 +46,7 @@ func (t *Table) UsageIn(match func(Space) bool) (result []Usage) {
 //
 // Cost: WalkIn reads all rows, without blocking the writer for long. A placement that changes concurrently may be
 // missed.
-func (t *Table) WalkIn(match func(Space) bool, visit func(holder *Holder, key Key) bool) {
+func (t *Table) WalkIn(match func(Namespace) bool, visit func(holder *Holder, key Key) bool) {
 	type heldChunk struct {
 		scannedChunk
 		holder *Holder
@@ -54,7 +54,7 @@ func (t *Table) WalkIn(match func(Space) bool, visit func(holder *Holder, key Ke
 	var batch []heldChunk
 	collect := func(rowNum uint32, row *rows.Row, _ uint16) {
 		family := &t.families.entries[row.Family()].key
-		if !match(family.Space()) {
+		if !match(family.Namespace()) {
 			return
 		}
 		for _, record := range t.rows.Records(row) {

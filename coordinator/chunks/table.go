@@ -36,11 +36,11 @@ type Table struct {
 	sizes       interner[int64, struct{}] // placement sizes in bytes, referenced by records
 	holderAttrs []holderAttrs             // indexed by holder ID
 
-	shapesByModel     map[string]map[Family]*shapeStats // model -> Family.shape -> totals of all tenants and tags
-	variants          map[Space]map[Tags]*variantStats  // namespace without deployment tags -> full tags -> totals
-	taggedFamilyBytes int                               // estimated memory of the interned families that have tags
-	liveNameBytes     int                               // length of the names of families and holders with placements
-	hidden            map[string]bool                   // IDs of the servers whose L1 is hidden
+	shapesByModel     map[string]map[Family]*shapeStats    // model -> Family.shape -> totals of all tenants and tags
+	variants          map[Namespace]map[Tags]*variantStats // namespace without deployment tags -> full tags -> totals
+	taggedFamilyBytes int                                  // estimated memory of the interned families that have tags
+	liveNameBytes     int                                  // length of the names of the families and holders in use
+	hidden            map[string]bool                      // IDs of the servers whose L1 is hidden
 
 	live   resourceCounts // current usage, excluding dropped holders; live.sizes is unused (see countLiveSizes)
 	limits resourceCounts // defaultLimits, except in tests
@@ -89,7 +89,7 @@ func New(o Options) *Table {
 		sizes:         newInterner[int64, struct{}](),
 		holderAttrs:   make([]holderAttrs, 1), // ID 0 is never assigned.
 		shapesByModel: map[string]map[Family]*shapeStats{},
-		variants:      map[Space]map[Tags]*variantStats{},
+		variants:      map[Namespace]map[Tags]*variantStats{},
 		hidden:        map[string]bool{},
 		limits:        defaultLimits,
 	}

@@ -46,8 +46,8 @@ type Holder struct {
 // MaxHash is the maximum length of a chunk hash in bytes.
 const MaxHash = 64
 
-// Space is a namespace of chunks. Chunks in different namespaces are distinct even if their hashes are equal.
-type Space struct {
+// Namespace is a namespace of chunks. Chunks in different namespaces are distinct even if their hashes are equal.
+type Namespace struct {
 	Model, Salt string // model name, and the cache_salt that identifies the tenant
 	Tags        Tags
 }
@@ -62,8 +62,8 @@ type Family struct {
 	Tags        Tags
 }
 
-// Space returns the namespace of the family's keys.
-func (f *Family) Space() Space { return Space{Model: f.Model, Salt: f.Salt, Tags: f.Tags} }
+// Namespace returns the namespace of the family's keys.
+func (f *Family) Namespace() Namespace { return Namespace{Model: f.Model, Salt: f.Salt, Tags: f.Tags} }
 
 // Key returns the family's key with the given chunk hash and kv_rank. The key aliases hash.
 func (f *Family) Key(hash []byte, kvRank int64) Key {
@@ -92,8 +92,8 @@ type Key struct {
 	Tags        Tags
 }
 
-// Space returns the key's namespace.
-func (k *Key) Space() Space { return Space{Model: k.Model, Salt: k.Salt, Tags: k.Tags} }
+// Namespace returns the key's namespace.
+func (k *Key) Namespace() Namespace { return Namespace{Model: k.Model, Salt: k.Salt, Tags: k.Tags} }
 
 // Family returns the family that contains the key, and the index of the key's bit in that family's rank masks.
 func (k *Key) Family() (Family, int) {
@@ -105,14 +105,14 @@ func (k *Key) Family() (Family, int) {
 
 // Name is the comparable form of a Key, for use as a map key.
 type Name struct {
-	Space
+	Namespace
 	Hash        string // raw bytes of the chunk hash
 	Rank, Group int64  // LMCache's packed kv_rank, and the object group
 }
 
 // Name returns the comparable form of the key.
 func (k *Key) Name() Name {
-	return Name{Space: k.Space(), Hash: string(k.Hash), Rank: k.Rank, Group: k.Group}
+	return Name{Namespace: k.Namespace(), Hash: string(k.Hash), Rank: k.Rank, Group: k.Group}
 }
 
 // Placement is one stored copy of a key.

@@ -65,7 +65,7 @@ type variantStats struct {
 // acquireVariant returns the totals of a newly interned family's variant, creates them if necessary, and increments
 // their reference count. It returns nil if the family has no deployment tags.
 func (t *Table) acquireVariant(f *Family) *variantStats {
-	base := Space{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
+	base := Namespace{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
 	if base.Tags == f.Tags {
 		return nil
 	}
@@ -91,7 +91,7 @@ func (t *Table) releaseVariant(f *Family, variant *variantStats) {
 	if variant.families > 0 {
 		return
 	}
-	base := Space{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
+	base := Namespace{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
 	delete(t.variants[base], f.Tags)
 	if len(t.variants[base]) == 0 {
 		delete(t.variants, base)
@@ -101,16 +101,18 @@ func (t *Table) releaseVariant(f *Family, variant *variantStats) {
 // Variants appends to dst the tags under which a request for the namespace s may find chunks: first s.Tags, and then
 // the tags of the other stored variants that s.Tags selects, by descending number of keys. It appends at most
 // MaxVariants elements. The result is the same on all replicas.
-func (t *Table) Variants(s Space, dst []Tags) []Tags { return t.PreferredVariants(s, nil, false, dst) }
+func (t *Table) Variants(s Namespace, dst []Tags) []Tags {
+	return t.PreferredVariants(s, nil, false, dst)
+}
 
 // PreferredVariants is like Variants, but puts the variants with the given suffixes before the other stored ones, and
 // has room for one of each. If only is true, it leaves the others out.
-func (t *Table) PreferredVariants(s Space, suffixes []string, only bool, dst []Tags) []Tags {
+func (t *Table) PreferredVariants(s Namespace, suffixes []string, only bool, dst []Tags) []Tags {
 	dst = append(dst, s.Tags)
 	start := len(dst)
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	stored := t.variants[Space{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}]
+	stored := t.variants[Namespace{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}]
 	rank := func(variant *variantStats) int {
 		if slices.Contains(suffixes, variant.suffix) {
 			return 0
@@ -132,10 +134,10 @@ func (t *Table) PreferredVariants(s Space, suffixes []string, only bool, dst []T
 }
 
 // Suffixes returns every suffix with which chunks of a namespace are stored, sorted. s.Tags must have none.
-func (t *Table) Suffixes(s Space) (suffixes []string) {
+func (t *Table) Suffixes(s Namespace) (suffixes []string) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	for tags, variant := range t.variants[Space{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}] {
+	for tags, variant := range t.variants[Namespace{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}] {
 		if variant.keys > 0 && variant.suffix != "" && tags.WithoutSuffix() == s.Tags {
 			suffixes = append(suffixes, variant.suffix)
 		}
@@ -148,7 +150,7 @@ func (t *Table) Suffixes(s Space) (suffixes []string) {
 // LoRA adapter. Without a suffix, such a chunk is the only evidence of how the server's engines were started.
 //
 // Cost: linear in the number of the server's key families.
-func (t *Table) RunsVariant(instance string, s Space) bool {
+func (t *Table) RunsVariant(instance string, s Namespace) bool {
 	revision, _ := s.Tags.Get(TagRevision)
 	dtype, _ := s.Tags.Get(TagKVDType)
 	t.mu.RLock()

@@ -45,7 +45,7 @@ func TestTags_OnlyUnnamedDeploymentTagsMatchAnyValue(t *testing.T) {
 
 func TestVariants_ReturnsLargestStoredVariants(t *testing.T) {
 	table := New(Options{})
-	space := Space{Model: "m"}
+	space := Namespace{Model: "m"}
 	want := []Tags{""}
 	for n := 2 * MaxVariants; n > 0; n-- {
 		tags := parseTags(fmt.Sprint("revision=", n))
@@ -60,12 +60,12 @@ func TestVariants_ReturnsLargestStoredVariants(t *testing.T) {
 	if got := table.Variants(space, nil); !slices.Equal(got, want[:MaxVariants]) {
 		t.Errorf("got variants %q, want %q", got, want[:MaxVariants])
 	}
-	tagged := Space{Model: "m", Tags: want[1]}
-	if hasTagged, hasUntagged := table.HasSpace(tagged), table.HasSpace(space); !hasTagged || hasUntagged {
+	tagged := Namespace{Model: "m", Tags: want[1]}
+	if hasTagged, hasUntagged := table.HasNamespace(tagged), table.HasNamespace(space); !hasTagged || hasUntagged {
 		t.Errorf("got HasSpace %t with tags and %t without, want true and false", hasTagged, hasUntagged)
 	}
 	table.Drop("a")
-	if table.HasSpace(tagged) {
+	if table.HasNamespace(tagged) {
 		t.Error("got HasSpace true after the chunks were dropped, want false")
 	}
 	if got := table.Variants(space, nil); len(got) != 1 {

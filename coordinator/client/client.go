@@ -115,7 +115,7 @@ type response struct {
 }
 
 // requestJSON sends a request and decodes the JSON response body into result. It returns an *Error with Failure
-// Refused if the status is not 2xx, and with BadAnswer if the body cannot be decoded. The other parameters and
+// Rejected if the status is not 2xx, and with BadResponse if the body cannot be decoded. The other parameters and
 // errors are those of roundTrip.
 func (c *Client) requestJSON(ctx context.Context, server directory.Server, method, path string, query url.Values,
 	body, result any) (response, error) {
@@ -129,7 +129,7 @@ func (c *Client) requestJSON(ctx context.Context, server directory.Server, metho
 // decode decodes the body of a successful response into result.
 func (r response) decode(result any) error {
 	if r.status < 200 || r.status > 299 {
-		return errorf(plan.Refused, "the server responded with %d %s: %s", r.status, http.StatusText(r.status),
+		return errorf(plan.Rejected, "the server responded with %d %s: %s", r.status, http.StatusText(r.status),
 			r.detail())
 	}
 	if json.Unmarshal(r.body, result) != nil {
@@ -139,7 +139,7 @@ func (r response) decode(result any) error {
 }
 
 func (r response) notExpectedJSON() error {
-	return errorf(plan.BadAnswer, "the server responded with %d, but not with the expected JSON: %s", r.status,
+	return errorf(plan.BadResponse, "the server responded with %d, but not with the expected JSON: %s", r.status,
 		r.detail())
 }
 
@@ -187,10 +187,10 @@ func (c *Client) stream(ctx context.Context, server directory.Server, method, pa
 		return response{}, transportError(ctx, err)
 	}
 	if len(content) > maxResponseBytes {
-		return response{}, errorf(plan.BadAnswer, "the response exceeds the limit of %d bytes", maxResponseBytes)
+		return response{}, errorf(plan.BadResponse, "the response exceeds the limit of %d bytes", maxResponseBytes)
 	}
 	if isGatewayError(resp.StatusCode, content) {
-		return response{}, errorf(plan.NoAnswer, "no response: a proxy responded with %d %s; the server may have "+
+		return response{}, errorf(plan.NoResponse, "no response: a proxy responded with %d %s; the server may have "+
 			"executed the request", resp.StatusCode, http.StatusText(resp.StatusCode))
 	}
 	return response{status: resp.StatusCode, body: content, date: resp.Header.Get("Date")}, nil

@@ -141,25 +141,26 @@ func TestClient_ClassifiesFailuresAndNeverRetries(t *testing.T) {
 		wantMessage string
 	}{
 		{"fails with 200", respondWith(200, `{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`),
-			plan.Refused, "adapter timed out"},
-		{"refuses", respondWith(400, `{"detail":"batch too large"}`), plan.Refused, "400 Bad Request: batch too large"},
-		{"refuses at length", respondWith(500, strings.Repeat("ü", 1000)), plan.Refused, "üü..."},
-		{"no JSON", respondWith(200, "no json"), plan.BadAnswer, "no json"},
-		{"other JSON", respondWith(200, `{"a":1}`), plan.BadAnswer, `{"a":1}`},
-		{"no answer", respondWith(204, ``), plan.BadAnswer, "empty body"},
+			plan.Rejected, "adapter timed out"},
+		{"refuses", respondWith(400, `{"detail":"batch too large"}`), plan.Rejected,
+			"400 Bad Request: batch too large"},
+		{"refuses at length", respondWith(500, strings.Repeat("ü", 1000)), plan.Rejected, "üü..."},
+		{"no JSON", respondWith(200, "no json"), plan.BadResponse, "no json"},
+		{"other JSON", respondWith(200, `{"a":1}`), plan.BadResponse, `{"a":1}`},
+		{"no answer", respondWith(204, ``), plan.BadResponse, "empty body"},
 		{"endless", func(w http.ResponseWriter, _ *http.Request) {
 			for b := make([]byte, 1<<20); ; {
 				if _, err := w.Write(b); err != nil {
 					return
 				}
 			}
-		}, plan.BadAnswer, "exceeds the limit"},
+		}, plan.BadResponse, "exceeds the limit"},
 		{"redirects", func(w http.ResponseWriter, r *http.Request) {
 			http.Redirect(w, r, fmt.Sprintf("http://%s:%d/cache/objects", elsewhere.IP, elsewhere.HTTPPort),
 				http.StatusTemporaryRedirect)
-		}, plan.Refused, "307"},
-		{"hangs up", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, plan.NoAnswer, "EOF"},
-		{"hangs", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, plan.NoAnswer, "timed out"},
+		}, plan.Rejected, "307"},
+		{"hangs up", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, plan.NoResponse, "EOF"},
+		{"hangs", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, plan.NoResponse, "timed out"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			m := newHTTPMock(t, "a", tt.handler)

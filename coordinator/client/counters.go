@@ -41,7 +41,7 @@ func (c *Client) ReadL1Counters(ctx context.Context, server directory.Server, sa
 		}
 		label, value, ok := ParseSample(string(line[len(name):]), "cache_salt")
 		if !ok {
-			return errorf(plan.BadAnswer, "/metrics has an invalid sample of %s", name)
+			return errorf(plan.BadResponse, "/metrics has an invalid sample of %s", name)
 		}
 		addCount(total, int64(value))
 		if tenant != nil && label == salt {
@@ -53,7 +53,7 @@ func (c *Client) ReadL1Counters(ctx context.Context, server directory.Server, sa
 		return plan.L1Counters{}, err
 	}
 	if !exported {
-		return plan.L1Counters{}, errorf(plan.Refused, "/metrics lacks LMCache's counters")
+		return plan.L1Counters{}, errorf(plan.Rejected, "/metrics lacks LMCache's counters")
 	}
 	return counters, nil
 }

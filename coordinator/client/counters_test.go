@@ -63,7 +63,7 @@ func TestReadL1Counters_FailsIfTheResponseIsCutOff(t *testing.T) {
 		w.Header().Set("Content-Length", "1000")
 		fmt.Fprintln(w, DroppedEventsMetric, 0)
 	}, "a")
-	if failure, ok := errors.AsType[*Error](err); !ok || failure.Failure != plan.NoAnswer {
+	if failure, ok := errors.AsType[*Error](err); !ok || failure.Failure != plan.NoResponse {
 		t.Errorf("got %+v (%v), want no answer", got, err)
 	}
 }

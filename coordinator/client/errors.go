@@ -26,14 +26,14 @@ func errorf(failure plan.Failure, format string, args ...any) *Error {
 	return &Error{Failure: failure, Why: fmt.Sprintf(format, args...)}
 }
 
-// Refuses reports whether err is a server's rejection of a request, and its message contains substring.
-func Refuses(err error, substring string) bool {
+// IsRejection reports whether err is a server's rejection of a request, and its message contains substring.
+func IsRejection(err error, substring string) bool {
 	requestErr, ok := errors.AsType[*Error](err)
-	return ok && requestErr.Failure == plan.Refused && strings.Contains(requestErr.Why, substring)
+	return ok && requestErr.Failure == plan.Rejected && strings.Contains(requestErr.Why, substring)
 }
 
 // transportError converts the error of a request that got no complete response into an *Error. A failure to connect
-// is Unreachable, because nothing was sent. Every other failure is NoAnswer. ctx is the request's context.
+// is Unreachable, because nothing was sent. Every other failure is NoResponse. ctx is the request's context.
 func transportError(ctx context.Context, err error) error {
 	if urlErr, ok := errors.AsType[*url.Error](err); ok {
 		err = urlErr.Err // The caller already knows the URL.
@@ -43,9 +43,9 @@ func transportError(ctx context.Context, err error) error {
 	case isOpErr && opErr.Op == "dial":
 		return errorf(plan.Unreachable, "no connection, so nothing was sent: %v", err)
 	case errors.Is(ctx.Err(), context.Canceled):
-		return errorf(plan.NoAnswer, "the request was cancelled before the response; the server may still execute it")
+		return errorf(plan.NoResponse, "the request was cancelled before the response; the server may still execute it")
 	case errors.Is(err, context.DeadlineExceeded):
-		return errorf(plan.NoAnswer, "the request timed out; the server may still execute it")
+		return errorf(plan.NoResponse, "the request timed out; the server may still execute it")
 	}
-	return errorf(plan.NoAnswer, "no response: %v; the server may have executed the request", err)
+	return errorf(plan.NoResponse, "no response: %v; the server may have executed the request", err)
 }

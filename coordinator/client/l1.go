@@ -18,7 +18,7 @@ const (
 	maxReadTTL = 24 * time.Hour
 )
 
-// CountL1 requests a server's GET /status and returns the key counts of its L1. It fails with BadAnswer unless the
+// CountL1 requests a server's GET /status and returns the key counts of its L1. It fails with BadResponse unless the
 // server reports exactly one L1 manager with a valid object count.
 func (c *Client) CountL1(ctx context.Context, server directory.Server) (plan.L1Census, error) {
 	status, err := c.validStatus(ctx, server)
@@ -27,12 +27,12 @@ func (c *Client) CountL1(ctx context.Context, server directory.Server) (plan.L1C
 	}
 	if len(status.l1s) != 1 {
 		return plan.L1Census{},
-			errorf(plan.BadAnswer, "the server's status lists %d L1 managers, want 1", len(status.l1s))
+			errorf(plan.BadResponse, "the server's status lists %d L1 managers, want 1", len(status.l1s))
 	}
 	l1 := status.l1s[0]
 	const maxKeys = 1 << 40
 	if l1.Objects == nil || l1.Staging < 0 || *l1.Objects < l1.Staging || *l1.Objects > maxKeys {
-		return plan.L1Census{}, errorf(plan.BadAnswer, "the server's status has no valid count of L1 objects")
+		return plan.L1Census{}, errorf(plan.BadResponse, "the server's status has no valid count of L1 objects")
 	}
 
 	census := plan.L1Census{

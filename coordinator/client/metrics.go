@@ -36,12 +36,12 @@ func (c *Client) Metrics(ctx context.Context, server directory.Server, visit fun
 	case err != nil:
 		return time.Time{}, errorf(plan.Unreachable, "%v", err)
 	case resp.rejectsKey():
-		return time.Time{}, errorf(plan.Refused, "the server rejects the API key")
+		return time.Time{}, errorf(plan.Rejected, "the server rejects the API key")
 	case resp.status == http.StatusUnauthorized || resp.status == http.StatusForbidden:
-		return time.Time{}, errorf(plan.Refused, "%s", proxyFailure(resp.status).PortError)
+		return time.Time{}, errorf(plan.Rejected, "%s", proxyFailure(resp.status).PortError)
 	case resp.status != http.StatusOK:
 		return time.Time{},
-			errorf(plan.Refused, "GET /metrics returned %d %s", resp.status, http.StatusText(resp.status))
+			errorf(plan.Rejected, "GET /metrics returned %d %s", resp.status, http.StatusText(resp.status))
 	}
 	return resp.serverTime(), invalid
 }
@@ -54,12 +54,12 @@ func visitLines(body io.Reader, visit func([]byte) error) (invalid, readErr erro
 	for invalid == nil && lines.Scan() {
 		size += len(lines.Bytes()) + 1
 		if size > maxMetricsBytes {
-			return errorf(plan.BadAnswer, "/metrics exceeds the limit of %d bytes", maxMetricsBytes), nil
+			return errorf(plan.BadResponse, "/metrics exceeds the limit of %d bytes", maxMetricsBytes), nil
 		}
 		invalid = visit(lines.Bytes())
 	}
 	if errors.Is(lines.Err(), bufio.ErrTooLong) {
-		return errorf(plan.BadAnswer, "a line of /metrics exceeds the limit of %d bytes", maxMetricsLineBytes), nil
+		return errorf(plan.BadResponse, "a line of /metrics exceeds the limit of %d bytes", maxMetricsLineBytes), nil
 	}
 	return invalid, lines.Err()
 }

@@ -30,7 +30,7 @@ func (p *Pacer) Pause(took time.Duration, err error) time.Duration {
 	switch {
 	case failed && requestErr.Failure == plan.Unreachable:
 		return 0 // The request has cost the server nothing.
-	case failed && requestErr.Failure == plan.NoAnswer && took >= minTimeout:
+	case failed && requestErr.Failure == plan.NoResponse && took >= minTimeout:
 		// The server may still be working on the request, and nobody knows for how long.
 		p.timeouts = min(p.timeouts+1, 10)
 		p.previous = took

@@ -14,7 +14,7 @@ func TestPacer(t *testing.T) {
 		err   error
 		pause time.Duration
 	}
-	noAnswer, unreachable := errorf(plan.NoAnswer, "timed out"), errorf(plan.Unreachable, "no connection")
+	noAnswer, unreachable := errorf(plan.NoResponse, "timed out"), errorf(plan.Unreachable, "no connection")
 	// After a response, the pause is 60 times the shorter of the last two response times.
 	for name, requests := range map[string][]request{
 		"a slow server": {
@@ -32,7 +32,7 @@ func TestPacer(t *testing.T) {
 			{took: s, pause: 60 * time.Nanosecond}, // The previous response counts as 1 ns.
 			{took: 2 * s, pause: 60 * s},
 		},
-		"a slow error response": {{took: 2 * s, err: errorf(plan.BadAnswer, "too large"), pause: 120 * s}},
+		"a slow error response": {{took: 2 * s, err: errorf(plan.BadResponse, "too large"), pause: 120 * s}},
 		"no connection": {
 			{took: 4 * s, err: unreachable, pause: 0},
 			{took: 4 * s, err: unreachable, pause: 0},

@@ -213,7 +213,7 @@ func (p *Prober) updateTargets(servers []directory.Server) {
 			continue
 		}
 		previous := p.targets[server.ID]
-		if previous != nil && previous.server.Lease == server.Lease {
+		if previous != nil && previous.server.RegistrationID == server.RegistrationID {
 			previous.listedIn = p.updates
 			continue
 		}

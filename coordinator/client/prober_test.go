@@ -76,7 +76,7 @@ func (f *probedFleet) counts(path string) (requests, maxInFlight int) {
 
 func (f *probedFleet) register(number int, lease uint64) {
 	f.dir.Register(directory.Registration{
-		ID: fmt.Sprint("mp-", number), IP: "127.0.0.1", HTTPPort: int64(number + 1), Lease: lease}, 0)
+		ID: fmt.Sprint("mp-", number), IP: "127.0.0.1", HTTPPort: int64(number + 1), RegistrationID: lease}, 0)
 }
 
 // withProbedFleet runs test in virtual time, with a Prober whose requests never reach the network.
@@ -288,7 +288,7 @@ func TestClient_GatewayErrorLeavesTheOutcomeUnknown(t *testing.T) {
 		f.setResponder(fixedResponse(504, "upstream request timeout"))
 		client := New("", f)
 		_, err := client.roundTrip(t.Context(), server, http.MethodPost, "/cache/prefetches", nil, nil)
-		if e, ok := errors.AsType[*Error](err); !ok || e.Failure != plan.NoAnswer {
+		if e, ok := errors.AsType[*Error](err); !ok || e.Failure != plan.NoResponse {
 			t.Errorf("got %v, want an error without an answer", err)
 		}
 	})
@@ -380,7 +380,7 @@ func (f *probedFleet) registerP2P(lease uint64, openPorts map[string]p2p.Transpo
 	defer f.mu.Unlock()
 	f.openPorts = openPorts
 	f.dir.Register(directory.Registration{
-		ID: "mp", IP: "127.0.0.1", HTTPPort: 1, P2PURL: "127.0.0.1:8500", MQPort: 5555, Lease: lease}, 0)
+		ID: "mp", IP: "127.0.0.1", HTTPPort: 1, P2PURL: "127.0.0.1:8500", MQPort: 5555, RegistrationID: lease}, 0)
 }
 
 func TestProber_ChecksTheP2PPortsOfEachRegistration(t *testing.T) {

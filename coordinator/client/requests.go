@@ -62,11 +62,11 @@ func (c *Client) Delete(ctx context.Context, server directory.Server, d plan.Del
 		return Deleted{}, err
 	}
 	if body.Deleted == nil {
-		return Deleted{}, errorf(plan.BadAnswer, "the response has no count of deleted keys: %s", resp.detail())
+		return Deleted{}, errorf(plan.BadResponse, "the response has no count of deleted keys: %s", resp.detail())
 	}
 	result := Deleted{Deleted: *body.Deleted, Skipped: body.Skipped}
 	if body.OK != nil && !*body.OK {
-		return result, errorf(plan.Refused, "the server deleted %d keys and then failed: %s",
+		return result, errorf(plan.Rejected, "the server deleted %d keys and then failed: %s",
 			result.Deleted, cmp.Or(body.Error, "no reason given"))
 	}
 	return result, nil
@@ -118,7 +118,7 @@ func (c *Client) List(ctx context.Context, server directory.Server, adapter, tok
 		k.Model, k.Tags = chunks.FromServer(k.Model, k.Tags)
 		hash, err := hex.DecodeString(k.Hash)
 		if err != nil {
-			return Page{}, errorf(plan.BadAnswer, "the listing contains the invalid chunk hash %.80q", k.Hash)
+			return Page{}, errorf(plan.BadResponse, "the listing contains the invalid chunk hash %.80q", k.Hash)
 		}
 		page.Entries[i] = Object{
 			Key:  chunks.Key{Hash: hash, Model: k.Model, Salt: k.Salt, Tags: k.Tags, Rank: k.Rank, Group: k.Group},

@@ -33,7 +33,7 @@ type statusSource struct {
 // sampleStatus returns a response to GET /status that was requested after the call. Every reader of the status goes
 // through it, and concurrent readers share a request. If no response arrived, the sample has an *Error and no value.
 func (c *Client) sampleStatus(ctx context.Context, server directory.Server) sample[*serverStatus] {
-	source := statusSource{id: server.ID, registrationID: server.Lease}
+	source := statusSource{id: server.ID, registrationID: server.RegistrationID}
 	sample := c.statuses.Sample(ctx, source, func(ctx context.Context) (*serverStatus, error) {
 		ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 		defer cancel()

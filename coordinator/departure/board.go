@@ -117,7 +117,7 @@ func (b *Board) Announce(ctx context.Context, server directory.Registration, sta
 		ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 		defer cancel()
 		notice, _ := json.Marshal(d) // It has only strings and integers.
-		leaderrpc.AskAll(ctx, b.members, b.members.OtherMembers(), PeerPath, notice)
+		leaderrpc.CallAll(ctx, b.members, b.members.OtherMembers(), PeerPath, notice)
 	}
 	return d
 }
@@ -137,14 +137,14 @@ func (b *Board) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (b *Board) record(d Departure) Departure {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	known, exists := b.departures[d.Server.Lease]
+	known, exists := b.departures[d.Server.RegistrationID]
 	d.Stage = max(d.Stage, known.Stage)
 	d.Since = cmp.Or(known.Since, time.Now())
 	if b.departures == nil {
 		b.departures = map[uint64]Departure{}
 	}
 	if d.Stage != known.Stage && (exists || len(b.departures) < maxDepartures) {
-		b.departures[d.Server.Lease] = d
+		b.departures[d.Server.RegistrationID] = d
 		b.view = nil
 	}
 	return d
@@ -186,7 +186,7 @@ func (b *Board) View() *View {
 		}
 	}
 	slices.SortFunc(v.Held, func(a, b Departure) int {
-		return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Server.Lease, b.Server.Lease))
+		return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Server.RegistrationID, b.Server.RegistrationID))
 	})
 	v.departures = maps.Clone(b.departures)
 	b.view = v

@@ -35,7 +35,7 @@ func (c *Cursor) reporter() Reporter {
 func (d *Directory) ActiveReporters() []Reporter {
 	var reporters []Reporter
 	for stream := range captureMap(d, &d.streams).each() {
-		if !stream.Silent && stream.hasReported() {
+		if !stream.Absent && stream.hasReported() {
 			reporters = append(reporters, stream.reporter())
 		}
 	}
@@ -54,7 +54,7 @@ func (d *Directory) IsRunning(id string) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	stream, found := d.streams.get(id)
-	return d.servers.has(id) || found && !stream.Silent && !stream.Left
+	return d.servers.has(id) || found && !stream.Absent && !stream.Deregistered
 }
 
 // IsTracked reports whether the directory has a registration or a stream of a server. Unlike IsActive, IsTracked stays
@@ -75,7 +75,7 @@ func (d *Directory) AwaitsReport(id string) bool {
 // hasActiveStream reports whether a server has a stream and is not absent. The caller holds d.mu.
 func (d *Directory) hasActiveStream(id string) bool {
 	stream, found := d.streams.get(id)
-	return found && !stream.Silent
+	return found && !stream.Absent
 }
 
 // markPresent updates the stream of a server that has just registered: hidden L1 placements become visible again, and
@@ -90,15 +90,15 @@ func (d *Directory) markPresent(id string) {
 		return
 	}
 	stream := d.streams.edit(id)
-	if stream.Silent {
+	if stream.Absent {
 		d.Chunks().Show(id)
 	}
-	if stream.Left { // The deregistration removed the server's L1 placements.
+	if stream.Deregistered { // The deregistration removed the server's L1 placements.
 		stream.markGap(stream.Since)
 		d.markVolatileLost(stream)
 	}
-	stream.Left = false
-	stream.Silent = false
+	stream.Deregistered = false
+	stream.Absent = false
 	stream.Since = 0
 	stream.Renewed = true
 }
@@ -125,14 +125,14 @@ func (d *Directory) markDeregistered(id string, at registry.Micros) {
 	}
 	stream := d.streams.edit(id)
 	stream.markAbsent(at)
-	stream.Left = true
+	stream.Deregistered = true
 	stream.Renewed = false
 	d.dropProcessPlacements(id)
 }
 
 // markAbsent records that the server expired or deregistered at the time at, and clears its declared capacities.
 func (c *Cursor) markAbsent(at registry.Micros) {
-	c.Silent = true
+	c.Absent = true
 	c.Since = at
 	c.Capacities = nil
 	c.Revision = noRevision
@@ -151,10 +151,10 @@ func (d *Directory) HasExpiredStreams(at registry.Micros) bool {
 func (d *Directory) expiredStreams(at registry.Micros) (ids []string) {
 	for stream := range d.streams.each() {
 		retention := expiredRetention
-		if stream.Left {
+		if stream.Deregistered {
 			retention = deregisteredRetention
 		}
-		if stream.Silent && at-stream.Since >= retention {
+		if stream.Absent && at-stream.Since >= retention {
 			ids = append(ids, stream.Instance)
 		}
 	}
@@ -198,5 +198,5 @@ func (d *Directory) SuspectOrDraining(id string) bool {
 		return false
 	}
 	server, registered := d.Server(id)
-	return registered && (*suspects)[server.Lease]
+	return registered && (*suspects)[server.RegistrationID]
 }

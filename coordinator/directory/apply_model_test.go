@@ -17,8 +17,8 @@ const anyVerdict Verdict = 0
 // serverModel is a reference model of one server's event stream and L1. Unlike a Cursor, it has no limits: it remembers
 // every position and every ended incarnation.
 type serverModel struct {
-	deregistered bool            // Cursor.Left
-	absent       bool            // Cursor.Silent
+	deregistered bool            // Cursor.Deregistered
+	absent       bool            // Cursor.Absent
 	awaitsReport bool            // Cursor.Renewed
 	absentSince  registry.Micros // Cursor.Since
 
@@ -129,7 +129,7 @@ func (r *modelRun) expire(id string) {
 	server, _ := r.directory.Server(id)
 	isOtherServer := func(reporter Reporter) bool { return reporter.Instance != id }
 	stalled := slices.DeleteFunc(r.directory.ActiveReporters(), isOtherServer)
-	r.directory.Expire([]uint64{server.Lease}, stalled, r.now)
+	r.directory.Expire([]uint64{server.RegistrationID}, stalled, r.now)
 
 	if m := r.models[id]; !m.absent {
 		m.absent = true

@@ -107,7 +107,7 @@ func TestApply_NewerRevisionReplacesCapacities(t *testing.T) {
 		declare(declaration{by: process(2), revision: 1, backend: fmt.Sprint(i), bytes: 6})
 	}
 	expectEqual(t, "capacity beyond MaxCapacities",
-		declare(declaration{by: process(2), revision: 1, backend: "x", bytes: 6}), Refused)
+		declare(declaration{by: process(2), revision: 1, backend: "x", bytes: 6}), Rejected)
 	expectEqual(t, "the same capacity in a newer revision",
 		declare(declaration{by: process(2), revision: 2, backend: "x", bytes: 6}), Applied)
 }
@@ -134,7 +134,7 @@ func TestApply_KeepsTheTokenIDsOfIgnoredBatches(t *testing.T) {
 			for i := range MaxStreams {
 				d.Apply(process(1).batch(1, fromServer(fmt.Sprint(i)), accesses(1)))
 			}
-		}, Refused},
+		}, Rejected},
 	} {
 		d := &Directory{}
 		c.prepare(d)
@@ -166,7 +166,7 @@ func TestApply_AtMaxStreamsEvictsOnlyAbsentServers(t *testing.T) {
 		d.Apply(process(1).batch(1, fromServer(fmt.Sprint(i)), accesses(1)))
 	}
 	d.Apply(process(1).batch(1, fromServer("absent")))
-	expectEqual(t, "new server at the limit", d.Apply(process(1).batch(1, fromServer("new"))), Refused)
+	expectEqual(t, "new server at the limit", d.Apply(process(1).batch(1, fromServer("new"))), Rejected)
 	expectEqual(t, "known server at the limit", d.Apply(process(1).batch(2, fromServer("7"))), Applied)
 
 	for _, reporter := range d.ActiveReporters() {
@@ -175,5 +175,5 @@ func TestApply_AtMaxStreamsEvictsOnlyAbsentServers(t *testing.T) {
 		}
 	}
 	expectEqual(t, "new server after another has expired", d.Apply(process(1).batch(1, fromServer("new"))), Applied)
-	expectEqual(t, "server whose stream was evicted", d.Apply(process(1).batch(1, fromServer("absent"))), Refused)
+	expectEqual(t, "server whose stream was evicted", d.Apply(process(1).batch(1, fromServer("absent"))), Rejected)
 }

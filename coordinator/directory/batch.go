@@ -88,8 +88,8 @@ const (
 	Late Verdict = 3
 	// Stale means that the batch was ignored because its process has ended or deregistered.
 	Stale Verdict = 4
-	// Refused means that the batch was rejected because of a limit, such as MaxStreams.
-	Refused Verdict = 5
+	// Rejected means that the batch was rejected because of a limit, such as MaxStreams.
+	Rejected Verdict = 5
 	// Learned means that the batch carried only token IDs, which were recorded.
 	Learned Verdict = 6
 )

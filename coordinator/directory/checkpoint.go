@@ -117,7 +117,7 @@ func (d *Directory) admitImportedBatches(batches []Batch) (admitted []*Batch) {
 			continue // The process has ended, and its L1 with it.
 		}
 		if b.Type == Store && d.storeLimit(b.Holder, b.Families, b.Runs) != "" {
-			d.batchStats.Refused++
+			d.batchStats.Rejected++
 			continue
 		}
 		admitted = append(admitted, b)
@@ -132,7 +132,7 @@ func (d *Directory) admitImportedBatches(batches []Batch) (admitted []*Batch) {
 // d.mu.
 func (d *Directory) isCurrentProcess(instance string, incarnation int64) bool {
 	stream, found := d.streams.get(instance)
-	return found && stream.Incarnation == incarnation && !stream.Left
+	return found && stream.Incarnation == incarnation && !stream.Deregistered
 }
 
 // ImportPosition returns the source and the next step of the checkpoint import, or false if no import has begun.

@@ -131,7 +131,7 @@ func (d *Directory) Standing(id string) Standing {
 	var standing Standing
 	server, registered := d.servers.get(id)
 	if registered {
-		standing.Epoch.RegistrationID = server.Lease
+		standing.Epoch.RegistrationID = server.RegistrationID
 	}
 	stream, hasStream := d.streams.get(id)
 	if hasStream {
@@ -141,7 +141,7 @@ func (d *Directory) Standing(id string) Standing {
 		standing.Epoch.LostEvents = stream.Dropped
 		standing.Epoch.FirstReportFound = true
 	}
-	isReporting := hasStream && !stream.Silent && !stream.Left
+	isReporting := hasStream && !stream.Absent && !stream.Deregistered
 	switch {
 	case registered && server.Unverified(), !registered && !isReporting:
 		standing.State = CopyAbsent
@@ -149,7 +149,7 @@ func (d *Directory) Standing(id string) Standing {
 		standing.State = CopyShard
 	case draining:
 		standing.State = CopyDraining
-	case registered && d.missedHeartbeats(server.Lease):
+	case registered && d.missedHeartbeats(server.RegistrationID):
 		standing.State = CopySuspect
 	case hasStream && (stream.Gap || d.streamMayBeOutdated(stream)):
 		standing.State = CopyUnproven

@@ -127,7 +127,7 @@ func (d *Directory) rememberAddress(server *Server) {
 	if d.lastAddresses == nil {
 		d.lastAddresses = map[string]Disk{}
 	}
-	d.lastAddresses[server.ID] = Disk{RegistrationID: server.Lease, IP: server.IP, HTTPPort: server.HTTPPort}
+	d.lastAddresses[server.ID] = Disk{RegistrationID: server.RegistrationID, IP: server.IP, HTTPPort: server.HTTPPort}
 }
 
 // Disks returns the recorded disks, and the unrecorded disks of departed servers whose address this replica remembers.

@@ -8,7 +8,7 @@
 //
 // These terms recur, and docs/glossary.md has the rest:
 //
-//   - Registration ID: the random number of one registration of a server (the field Registration.Lease).
+//   - Registration ID: the random number of one registration of a server (the field Registration.RegistrationID).
 //   - Incarnation: the number of one process of a server.
 //   - Event stream: the numbered batches of cache events from one process. A Cursor tracks each stream.
 //   - Holder: one tier and backend of a server, such as its L1 memory. A Pool is the storage behind L2 holders.

@@ -32,7 +32,7 @@ func expectEqual(t *testing.T, subject string, got, want any) {
 
 // newRegistration returns a registration with a server ID and a registration ID.
 func newRegistration(id string, registrationID uint64) Registration {
-	return Registration{ID: id, IP: "10.0.0.7", HTTPPort: 8080, Lease: registrationID, At: 1}
+	return Registration{ID: id, IP: "10.0.0.7", HTTPPort: 8080, RegistrationID: registrationID, At: 1}
 }
 
 // registerAt registers the server "i1" at a time in Unix seconds, which also serves as the registration ID.

@@ -54,7 +54,7 @@ func (d *Directory) Scope(now registry.Micros, window time.Duration) chunks.Scop
 
 // pinnedChunks returns a predicate for the chunks that have a pin or a lease now, or nil if there are none. It errs on
 // the side of including a chunk: it ignores ranks, and compares tags only for indexed leases.
-func (d *Directory) pinnedChunks() func(space chunks.Space, hash []byte) bool {
+func (d *Directory) pinnedChunks() func(space chunks.Namespace, hash []byte) bool {
 	type pinnedChunk struct{ model, salt, hash string }
 	pinned := map[pinnedChunk]bool{}
 	for chunk := range captureMap(d, &d.pinTable.chunks).each() {
@@ -67,7 +67,7 @@ func (d *Directory) pinnedChunks() func(space chunks.Space, hash []byte) bool {
 	if len(pinned) == 0 && len(leases) == 0 {
 		return nil
 	}
-	return func(space chunks.Space, hash []byte) bool {
+	return func(space chunks.Namespace, hash []byte) bool {
 		return pinned[pinnedChunk{space.Model, space.Salt, string(hash)}] || leases.contains(space, hash)
 	}
 }
@@ -85,7 +85,7 @@ func windowInMinutes(now registry.Micros, window time.Duration) (nowMinute, wind
 func (d *Directory) presentServers() map[string]bool {
 	servers := maps.Clone(d.Members().IDs)
 	for stream := range captureMap(d, &d.streams).each() {
-		if !stream.Silent && !stream.Left { // A server that has deregistered may still report its last writes.
+		if !stream.Absent && !stream.Deregistered { // A server that has deregistered may still report its last writes.
 			servers[stream.Instance] = true
 		}
 	}

@@ -54,14 +54,14 @@ func TestFootprints_CountsOnlyConfirmedCopies(t *testing.T) {
 				confirmedInSharedPool: true,
 			},
 			"b has registered again": {
-				invalidate:            func(d *Directory) { d.Register(Registration{ID: "b", Lease: 3}, 0) },
+				invalidate:            func(d *Directory) { d.Register(Registration{ID: "b", RegistrationID: 3}, 0) },
 				confirmedInL2:         true,
 				confirmedInSharedPool: true,
 			},
 		} {
 			d := &Directory{}
-			d.Register(Registration{ID: "a", Lease: 1}, 0)
-			d.Register(Registration{ID: "b", Lease: 2}, 0)
+			d.Register(Registration{ID: "a", RegistrationID: 1}, 0)
+			d.Register(Registration{ID: "b", RegistrationID: 2}, 0)
 			store(d, "a", 1, chunks.L1, false)
 			store(d, "b", 1, otherCopy.tier, otherCopy.shared)
 			if got := uniqueBytesOfA(d); got != 0 {
@@ -81,8 +81,8 @@ func TestFootprints_CountsOnlyConfirmedCopies(t *testing.T) {
 }
 
 func TestScope_IncludesIndexedLeases(t *testing.T) {
-	space := func(salt string, tags map[string]string) chunks.Space {
-		return chunks.Space{Model: "m", Salt: salt, Tags: chunks.NewTags(tags)}
+	space := func(salt string, tags map[string]string) chunks.Namespace {
+		return chunks.Namespace{Model: "m", Salt: salt, Tags: chunks.NewTags(tags)}
 	}
 	d := &Directory{}
 	d.BindChunkSize(1)
@@ -90,7 +90,7 @@ func TestScope_IncludesIndexedLeases(t *testing.T) {
 	turn := func(last byte) {
 		result := d.ApplyPin(&PinRequest{
 			Request: d.PinRevision(), Revision: d.PinRevision(), Level5: true, Replace: true, ID: "s", Until: 100,
-			Scope: PinScope{Space: space("t", nil), World: 8}, Prompt: PromptDigest{last},
+			Scope: PinScope{Namespace: space("t", nil), World: 8}, Prompt: PromptDigest{last},
 			ChunkSize: 1, Width: 1, Payload: PinPayload{Inline: []byte{'a', last}},
 		})
 		if result.Status != PinOK {
@@ -111,7 +111,7 @@ func TestScope_IncludesIndexedLeases(t *testing.T) {
 		}
 	})
 	for name, test := range map[string]struct {
-		space chunks.Space
+		space chunks.Namespace
 		hash  string
 		want  bool
 	}{

@@ -48,38 +48,39 @@ func (d *Directory) Fragments() []*blend.Index {
 	return indexes
 }
 
-// FragmentCounts holds the statistics of the CacheBlend index.
-type FragmentCounts struct {
-	// Texts is the number of distinct token sequences. Chunks with the same tokens but different prefixes count once.
-	Texts int `json:"num_contents"`
+// FragmentStats holds the statistics of the CacheBlend index.
+type FragmentStats struct {
+	// Sequences is the number of distinct token sequences. Chunks with the same tokens but different prefixes count
+	// once.
+	Sequences int `json:"num_contents"`
 	// Chunks is the number of indexed chunks.
 	Chunks int `json:"num_chunks"`
 	// Claims is the number of indexed chunks that are cached, counted once for each space that has the chunk.
 	Claims int `json:"num_claims"`
-	// Spaces is the number of combinations of model, tenant, tags and world size that have cached chunks.
-	Spaces int `json:"num_namespaces"`
+	// Namespaces is the number of combinations of model, tenant, tags and world size that have cached chunks.
+	Namespaces int `json:"num_namespaces"`
 	// Slots is the total size of the index's hash tables.
 	Slots int `json:"table_size"`
 }
 
-// FragmentCounts returns the statistics of the CacheBlend index. The field Claims is computed only if withClaims is
+// FragmentStats returns the statistics of the CacheBlend index. The field Claims is computed only if withClaims is
 // true, because that scans the whole table of placements.
-func (d *Directory) FragmentCounts(withClaims bool) FragmentCounts {
-	var counts FragmentCounts
+func (d *Directory) FragmentStats(withClaims bool) FragmentStats {
+	var counts FragmentStats
 	d.mu.RLock()
 	counts.Chunks = d.generations.previous.numIndexed + d.generations.current.numIndexed - d.generations.chunksInBoth
-	counts.Texts -= d.generations.sequencesInBoth
+	counts.Sequences -= d.generations.sequencesInBoth
 	d.mu.RUnlock()
 	for _, index := range d.Fragments() {
 		sequences, slots := index.Size()
-		counts.Texts += sequences
+		counts.Sequences += sequences
 		counts.Slots += slots
 	}
 	if d.usesPrefixStore() {
-		counts.Chunks, counts.Texts, counts.Slots = d.Prefixes().FragmentSize()
+		counts.Chunks, counts.Sequences, counts.Slots = d.Prefixes().FragmentSize()
 	}
 
-	counts.Spaces = d.Chunks().Spaces()
+	counts.Namespaces = d.Chunks().Namespaces()
 	if withClaims {
 		for hash := range d.Chunks().Claims() {
 			if d.isFragment(hash) {

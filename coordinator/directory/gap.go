@@ -63,7 +63,7 @@ func (d *Directory) StreamState(id string) (StreamState, bool) {
 // registrationID returns the ID of a server's registration, or 0. The caller holds d.mu.
 func (d *Directory) registrationID(id string) uint64 {
 	if server, registered := d.servers.get(id); registered {
-		return server.Lease
+		return server.RegistrationID
 	}
 	return 0
 }
@@ -133,7 +133,8 @@ func (d *Directory) RepairL1(r *L1Repair) L1Repaired {
 	}
 
 	server, registered := d.servers.get(id)
-	sameRegistration := registered && server.Lease == r.Stream.RegistrationID && server.restored != restoredReplicated
+	sameRegistration := registered && server.RegistrationID == r.Stream.RegistrationID &&
+		server.restored != restoredReplicated
 	if !sameRegistration || !stream.Gap || stream.Next != r.Stream.Next {
 		return L1Repaired{}
 	}

@@ -17,7 +17,7 @@ type tokenGenerations struct {
 	current, previous generation
 	currentBytes      int64 // estimated memory use of the current generation
 
-	// The CacheBlend indexes of both generations can contain the same item. These counters let FragmentCounts count
+	// The CacheBlend indexes of both generations can contain the same item. These counters let FragmentStats count
 	// such an item once.
 	chunksInBoth    int // indexed chunks that are in both generations
 	sequencesInBoth int // distinct token sequences that are in both indexes

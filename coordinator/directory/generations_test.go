@@ -40,8 +40,8 @@ func findFragments(d *Directory, prompt ...uint32) string {
 }
 
 // fragmentCounts returns the statistics of the CacheBlend index without Slots, which depends on the table layout.
-func fragmentCounts(d *Directory) FragmentCounts {
-	counts := d.FragmentCounts(true)
+func fragmentCounts(d *Directory) FragmentStats {
+	counts := d.FragmentStats(true)
 	counts.Slots = 0
 	return counts
 }
@@ -56,7 +56,7 @@ func TestRotateGenerations_KeepsOnlyRecentlyReadChunks(t *testing.T) {
 	d.Apply(process(1).batch(4, withTokens(unknownOffset)))
 	prompt := []uint32{20, 21, 10, 11, 30, 31, 10, 11}
 	const allFragments = "2@0 1@2 3@6"
-	wantCounts := FragmentCounts{Chunks: 3, Texts: 2, Spaces: 1, Claims: 3}
+	wantCounts := FragmentStats{Chunks: 3, Sequences: 2, Namespaces: 1, Claims: 3}
 	expectEqual(t, "fragments in one generation", findFragments(d, prompt...), allFragments)
 	expectEqual(t, "counts of one generation", fragmentCounts(d), wantCounts)
 
@@ -83,7 +83,7 @@ func TestFragments_HasNoIndexUnlessBlendIsSet(t *testing.T) {
 
 func TestFragments_FindChunksStoredBeforeTheChunkSizeWasBound(t *testing.T) {
 	for name, bindTo2 := range map[string]func(d *Directory){
-		"Register":        func(d *Directory) { d.Register(Registration{ID: "a", Lease: 1}, 2) },
+		"Register":        func(d *Directory) { d.Register(Registration{ID: "a", RegistrationID: 1}, 2) },
 		"BindChunkSize":   func(d *Directory) { d.BindChunkSize(2) },
 		"ChangeChunkSize": func(d *Directory) { d.ChangeChunkSize(2, false) },
 	} {

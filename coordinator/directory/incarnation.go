@@ -109,7 +109,7 @@ func (d *Directory) Adopt(a *Adoption) bool {
 	defer d.mu.Unlock()
 	id := a.Stream.Instance
 	stream, found := d.streams.get(id)
-	if !found || stream.Left || stream.Incarnation != a.Stream.Incarnation ||
+	if !found || stream.Deregistered || stream.Incarnation != a.Stream.Incarnation ||
 		d.registrationID(id) != a.Stream.RegistrationID {
 		return false
 	}

@@ -35,7 +35,7 @@ type Job struct {
 // ServerProcess identifies one process of an MP server.
 type ServerProcess struct {
 	ID             string // server ID
-	RegistrationID uint64 // Registration.Lease
+	RegistrationID uint64 // Registration.RegistrationID
 	// Incarnation is the number in the process's event reports, or -1 if it has not reported yet.
 	Incarnation int64
 }
@@ -59,7 +59,7 @@ type MoveSpec struct {
 // MovePrompt is the prompt of a move. A long prompt exceeds the size of a log entry, so the tokens
 // and hashes are added in several entries (AppendJobPrompt).
 type MovePrompt struct {
-	chunks.Space
+	chunks.Namespace
 	WorldSize int64    // number of ranks of the engine
 	KVRanks   []int64  // the kv_rank of each key of a chunk
 	HashBytes int64    // the length of one chunk hash
@@ -80,7 +80,7 @@ func (m *MoveSpec) PromptComplete() bool {
 // before it, so such prompts have the same first chunk.
 func (p *MovePrompt) sharesChunks(other *MovePrompt) bool {
 	firstHash := func(p *MovePrompt) []byte { return p.Hashes[:min(int(p.HashBytes), len(p.Hashes))] }
-	return p.Space == other.Space && bytes.Equal(firstHash(p), firstHash(other))
+	return p.Namespace == other.Namespace && bytes.Equal(firstHash(p), firstHash(other))
 }
 
 // CopySpec holds the limits of a drain or warm-up. They can change while the job runs.

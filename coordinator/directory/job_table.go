@@ -148,7 +148,7 @@ func (d *Directory) CreateJob(j Job) JobVerdict {
 // isRegistered reports whether a process's registration is still its server's current one. The caller holds d.mu.
 func (d *Directory) isRegistered(p ServerProcess) bool {
 	server, registered := d.servers.get(p.ID)
-	return registered && server.Lease == p.RegistrationID
+	return registered && server.RegistrationID == p.RegistrationID
 }
 
 // PromptPart is a piece of a move's prompt that fits into one log entry. See AppendJobPrompt.

@@ -35,7 +35,7 @@ func TestLimits_CountBytesFromLevel4(t *testing.T) {
 		add          func(d *Directory, i int) (accepted bool)
 	}{
 		"registrations": {MaxRegistrationBytes / MaxMetadata, func(d *Directory, i int) bool {
-			return !d.Register(Registration{ID: padded(i, 6), Metadata: metadata, Lease: uint64(i)}, 0).Full
+			return !d.Register(Registration{ID: padded(i, 6), Metadata: metadata, RegistrationID: uint64(i)}, 0).Full
 		}},
 		"quotas": {MaxQuotaBytes / 1024, func(d *Directory, i int) bool {
 			_, full := d.SetQuota(padded(i, 1024), 1)
@@ -46,7 +46,7 @@ func TestLimits_CountBytesFromLevel4(t *testing.T) {
 		}},
 		"capacities": {MaxBackendBytes / 1024, func(d *Directory, i int) bool {
 			h := chunks.Holder{Instance: "a", Tier: chunks.L1, Backend: padded(i, 1024)}
-			return d.Apply(&Batch{Holder: h, Seq: int64(i + 1), Type: Config, Revision: 1}) != Refused
+			return d.Apply(&Batch{Holder: h, Seq: int64(i + 1), Type: Config, Revision: 1}) != Rejected
 		}},
 	} {
 		level := registry.Level4
@@ -77,9 +77,9 @@ func TestLimits_CountBytesFromLevel4(t *testing.T) {
 func TestLimits_RemovalFreesBytes(t *testing.T) {
 	d := &Directory{}
 	for i, value := range []string{"long value", "short"} {
-		d.Register(Registration{ID: "a", Metadata: map[string]string{"k": value}, Lease: uint64(i + 1)}, 0)
+		d.Register(Registration{ID: "a", Metadata: map[string]string{"k": value}, RegistrationID: uint64(i + 1)}, 0)
 	}
-	d.Register(Registration{ID: "b", IP: "host", Lease: 9}, 0)
+	d.Register(Registration{ID: "b", IP: "host", RegistrationID: 9}, 0)
 	d.Deregister("b", anyRegistration, 1)
 	if got, want := d.servers.nameBytes(), len("a"+"k"+"short"); got != want {
 		t.Errorf("got %d bytes, want %d", got, want)

@@ -17,7 +17,7 @@ type DeleteObserver interface {
 	Observes(server string) bool
 	// Deleted is called for each chunk of which an observed server has deleted a key. The hash is valid
 	// only during the call.
-	Deleted(server string, space chunks.Space, hash []byte)
+	Deleted(server string, space chunks.Namespace, hash []byte)
 }
 
 // ObserveDeletes adds an observer of L1 deletes, and returns the function that removes the observer.
@@ -59,7 +59,7 @@ func (d *Directory) notifyDeletes(b *Batch) {
 		for _, run := range b.Runs {
 			family := &b.Families[run.Family]
 			for hash := range slices.Chunk(run.Hashes, family.Width) {
-				observer.Deleted(b.Instance, family.Space(), hash)
+				observer.Deleted(b.Instance, family.Namespace(), hash)
 			}
 		}
 	}
@@ -99,7 +99,7 @@ func (d *Directory) recordAnnouncement(b *Batch) {
 	if d.announcements == nil || len(d.announcements) >= MaxStreams {
 		d.announcements = map[string]uint64{}
 	}
-	d.announcements[b.Instance] = server.Lease
+	d.announcements[b.Instance] = server.RegistrationID
 }
 
 // streamMayBeOutdated reports whether a server has registered and sent nothing since, so that its stream may describe
@@ -111,7 +111,7 @@ func (d *Directory) streamMayBeOutdated(stream *Cursor) bool {
 	}
 	server, registered := d.servers.get(stream.Instance)
 	announcedID, announced := d.announcements[stream.Instance]
-	return !registered || !announced || announcedID != server.Lease
+	return !registered || !announced || announcedID != server.RegistrationID
 }
 
 // lastBatch identifies the newest applied batch of a server.

@@ -21,7 +21,7 @@ type RepairObserver interface {
 	DeleteObserver
 	// Repaired is called for each chunk of which an L1Repair is about to add a key. The hash is valid only during the
 	// call. Repaired must not call the Directory.
-	Repaired(server string, space chunks.Space, hash []byte)
+	Repaired(server string, space chunks.Namespace, hash []byte)
 }
 
 // notifyStreamObservers passes an applied batch to each StreamObserver of the batch's server.
@@ -52,7 +52,7 @@ func (d *Directory) notifyRepairObservers(server string, added KeySet) {
 		for _, run := range added.Runs {
 			family := &added.Families[run.Family]
 			for hash := range slices.Chunk(run.Hashes, family.Width) {
-				repairObserver.Repaired(server, family.Space(), hash)
+				repairObserver.Repaired(server, family.Namespace(), hash)
 			}
 		}
 	}

@@ -52,7 +52,7 @@ func (d *Directory) isUnresponsive(registrationID uint64) bool {
 // it again until the move has finished.
 func (d *Directory) WithdrawnFromP2P(id string) bool {
 	server, registered := d.Server(id)
-	if !registered || d.isUnresponsive(server.Lease) {
+	if !registered || d.isUnresponsive(server.RegistrationID) {
 		return true
 	}
 	if mark := d.CopyMark(id); !mark.Drain || !mark.Ended {

@@ -59,7 +59,7 @@ func (t *pinTable) leasesOf(scope *PinScope) leasedChunks {
 // leaseView gives scans of the table of placements access to the lease indexes. A scan holds that table's lock, so it
 // must not take Directory.mu, and the indexes are too large to copy. The set of scopes is fixed when the view is
 // created, but their chunks are current.
-type leaseView map[chunks.Space][]*scopeUse
+type leaseView map[chunks.Namespace][]*scopeUse
 
 // viewLeases returns a view of the scopes that have indexed leases. The caller must not hold d.mu.
 func (d *Directory) viewLeases() leaseView {
@@ -73,13 +73,13 @@ func (d *Directory) viewLeases() leaseView {
 	d.mu.RUnlock()
 	view := make(leaseView, len(uses))
 	for _, use := range uses {
-		view[use.scope.Space] = append(view[use.scope.Space], use)
+		view[use.scope.Namespace] = append(view[use.scope.Namespace], use)
 	}
 	return view
 }
 
 // contains reports whether a lease of any world size covers a chunk.
-func (v leaseView) contains(space chunks.Space, hash []byte) bool {
+func (v leaseView) contains(space chunks.Namespace, hash []byte) bool {
 	if len(v) == 0 {
 		return false
 	}

@@ -17,7 +17,7 @@ import (
 const legacyPrefix = "legacy-"
 
 // legacyID returns the ID of the group that consists of all legacy pins in a space.
-func legacyID(s chunks.Space) string {
+func legacyID(s chunks.Namespace) string {
 	key := recordKey("legacy %x %x %x", s.Model, s.Salt, string(s.Tags))
 	return fmt.Sprintf("%s%x", legacyPrefix, key[:8])
 }
@@ -72,13 +72,13 @@ func (d *Directory) endLegacyLease(scope *PinScope, hashes [][]byte, sharedChunk
 func (d *Directory) SharedLegacyChunks(scope PinScope, hashes []byte, width int,
 	hashAfter func(dst, parent []byte, ids []uint32) []byte) (shared int64) {
 	rank := chunks.KVRank(scope.World, 0)
-	last := chunks.Name{Space: scope.Space, Hash: string(hashes[len(hashes)-width:]), Rank: rank}
+	last := chunks.Name{Namespace: scope.Namespace, Hash: string(hashes[len(hashes)-width:]), Rank: rank}
 	if pin, _ := lookup(d, &d.legacyPins, last); pin.Until == 0 {
 		return 0
 	}
 	promptHashes := slices.Collect(slices.Chunk(hashes, width))
 	for pin := range captureMap(d, &d.legacyPins).each() {
-		if pin.Until == 0 || pin.Rank != rank || pin.Space() != scope.Space {
+		if pin.Until == 0 || pin.Rank != rank || pin.Namespace() != scope.Namespace {
 			continue
 		}
 		chunk, known := d.ChunkTokens(pin.Hash)
@@ -106,12 +106,12 @@ func (d *Directory) releaseLegacyGroup(id string, tenant *string) bool {
 		return false
 	}
 	var group []chunks.Key
-	matches := map[chunks.Space]bool{}
+	matches := map[chunks.Namespace]bool{}
 	for pin := range d.legacyPins.each() {
-		match, seen := matches[pin.Space()]
+		match, seen := matches[pin.Namespace()]
 		if !seen {
-			match = legacyID(pin.Space()) == id && (tenant == nil || *tenant == pin.Salt)
-			matches[pin.Space()] = match
+			match = legacyID(pin.Namespace()) == id && (tenant == nil || *tenant == pin.Salt)
+			matches[pin.Namespace()] = match
 		}
 		if match {
 			group = append(group, pin.Key)
@@ -130,15 +130,15 @@ func legacyGroups(pins *orderedMap[chunks.Name, Pin]) []PinInfo {
 		hash  string
 	}
 	var groups []PinInfo
-	groupOf := map[chunks.Space]int{}
+	groupOf := map[chunks.Namespace]int{}
 	seen := map[groupChunk]bool{}
 	for pin := range pins.each() {
-		i, ok := groupOf[pin.Space()]
+		i, ok := groupOf[pin.Namespace()]
 		if !ok {
 			i = len(groups)
-			groupOf[pin.Space()] = i
-			scope := PinScope{Space: pin.Space()}
-			groups = append(groups, PinInfo{ID: legacyID(scope.Space), Kind: PinLegacy, Scope: scope})
+			groupOf[pin.Namespace()] = i
+			scope := PinScope{Namespace: pin.Namespace()}
+			groups = append(groups, PinInfo{ID: legacyID(scope.Namespace), Kind: PinLegacy, Scope: scope})
 		}
 		group := &groups[i]
 		chunk := groupChunk{group: i, hash: string(pin.Hash)}

@@ -73,7 +73,7 @@ type pinPage struct {
 }
 
 // matches reports whether a space passes the model and tenant filters.
-func (p *pinPage) matches(s chunks.Space) bool {
+func (p *pinPage) matches(s chunks.Namespace) bool {
 	return (p.model == "" || s.Model == p.model) && (p.salt == "" || s.Salt == p.salt)
 }
 
@@ -105,12 +105,12 @@ func (d *Directory) PinObjects(model, salt string, offset, limit int) (total int
 	legacy, table := d.capturePins()
 	pager := pinPage{model: model, salt: salt, offset: offset, limit: limit}
 	for _, group := range legacyGroups(&legacy) {
-		if pager.matches(group.Scope.Space) && pager.countItem() {
+		if pager.matches(group.Scope.Namespace) && pager.countItem() {
 			page = append(page, group)
 		}
 	}
 	for o := range table.objects.each() {
-		if pager.matches(o.Scope.Space) && pager.countItem() {
+		if pager.matches(o.Scope.Namespace) && pager.countItem() {
 			page = append(page, o.info())
 		}
 	}

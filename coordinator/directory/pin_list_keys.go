@@ -76,7 +76,7 @@ func (l *keyLister) resolveScopes(stored *chunks.Table) {
 func (l *keyLister) listLegacyPins(legacy *orderedMap[chunks.Name, Pin]) {
 	l.legacyKeys = map[chunks.Name]bool{}
 	for pin := range legacy.each() {
-		if !l.matches(pin.Space()) {
+		if !l.matches(pin.Namespace()) {
 			continue
 		}
 		if len(l.scopes) > 0 {
@@ -91,7 +91,7 @@ func (l *keyLister) listLegacyPins(legacy *orderedMap[chunks.Name, Pin]) {
 // listPinnedChunks lists the index of pinned chunks. Below format level 5, it includes the chunks of leases.
 func (l *keyLister) listPinnedChunks() {
 	for chunk := range l.table.chunks.each() {
-		if !l.matches(chunk.Scope.Space) {
+		if !l.matches(chunk.Scope.Namespace) {
 			continue
 		}
 		scope := l.scopes[chunk.Scope]
@@ -105,7 +105,7 @@ func (l *keyLister) listPinnedChunks() {
 // listLeasedChunks lists the chunks that only leases protect.
 func (l *keyLister) listLeasedChunks() {
 	for o, first := range l.table.distinctLeaseChunks() {
-		if !l.matches(o.Scope.Space) {
+		if !l.matches(o.Scope.Namespace) {
 			continue
 		}
 		scope := l.scopes[o.Scope]
@@ -152,7 +152,7 @@ func addObjectPins(page []Pin, objects *orderedMap[pinKey, PinObject]) {
 	for i := range page {
 		pin := &page[i]
 		for _, world := range slices.AppendSeq([]int{AnyWorld}, worldsOf(pin.Rank)) {
-			scope := PinScope{Space: pin.Space(), World: world}
+			scope := PinScope{Namespace: pin.Namespace(), World: world}
 			if rows[scope] == nil {
 				rows[scope] = map[string][]*Pin{}
 			}

@@ -52,7 +52,7 @@ func (t *pinTable) objectPins(key *chunks.Key) (sum PinnedChunk) {
 		return sum
 	}
 	add := func(world int) {
-		use := t.scopes[PinScope{Space: key.Space(), World: world}]
+		use := t.scopes[PinScope{Namespace: key.Namespace(), World: world}]
 		if use == nil {
 			return
 		}

@@ -25,7 +25,7 @@ const (
 // PinScope selects the keys that a pin protects for each of its chunks: all ranks of an engine, in all object groups.
 // Tags are stored as the client sent them and are matched when a key is checked.
 type PinScope struct {
-	chunks.Space
+	chunks.Namespace
 	World int // world size of the engine, or 0 for every size
 }
 

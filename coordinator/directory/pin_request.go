@@ -296,7 +296,7 @@ func extended(o PinObject, r *PinRequest) PinObject {
 // chunk counts in those that store it, or else in the smallest.
 func (d *Directory) chunkWeigher(scope *PinScope) func(hash []byte) int64 {
 	table := d.Chunks()
-	variants := table.Variants(scope.Space, nil)
+	variants := table.Variants(scope.Namespace, nil)
 	sized := scope.sizedScopes(table)
 	return func(hash []byte) (weight int64) {
 		charged := sized[:1]

@@ -21,7 +21,7 @@ func TestPinTable_ByteLimitCountsHashesAndTags(t *testing.T) {
 		d.BindChunkSize(1)
 		d.pinTable.sizeBytes = MaxPinBytes - freeBytes
 		tags := chunks.NewTags(map[string]string{"a": strings.Repeat("x", test.tagBytes)})
-		got := d.ApplyPin(&PinRequest{ID: "x", Scope: PinScope{Space: chunks.Space{Tags: tags}, World: 1},
+		got := d.ApplyPin(&PinRequest{ID: "x", Scope: PinScope{Namespace: chunks.Namespace{Tags: tags}, World: 1},
 			ChunkSize: 1, Width: 32, Payload: PinPayload{Inline: make([]byte, test.hashBytes)}})
 		if keys, _ := d.PinUsage(); got.Status != test.want || (keys > 0) != (test.want == PinOK) {
 			t.Errorf("%s: got status %d and %d pinned keys, want status %d", name, got.Status, keys, test.want)

@@ -30,7 +30,7 @@ func (s *PinScope) sizedScopes(table *chunks.Table) []PinScope {
 	}
 	scopes := make([]PinScope, len(worlds))
 	for i, world := range worlds {
-		scopes[i] = PinScope{Space: s.Space, World: world}
+		scopes[i] = PinScope{Namespace: s.Namespace, World: world}
 	}
 	return scopes
 }

@@ -35,12 +35,12 @@ func (d *Directory) Scanned(p Pool) bool {
 func (d *Directory) Pools() (pools []Pool) {
 	for stream := range captureMap(d, &d.streams).each() {
 		for _, mount := range stream.currentMounts() {
-			if !stream.Silent {
+			if !stream.Absent {
 				pools = append(pools, stream.pool(mount))
 			}
 		}
 	}
-	for _, usage := range d.Chunks().UsageIn(func(chunks.Space) bool { return true }) {
+	for _, usage := range d.Chunks().UsageIn(func(chunks.Namespace) bool { return true }) {
 		if usage.Tier == chunks.L2 {
 			pools = append(pools, PoolOf(&usage.Holder))
 		}

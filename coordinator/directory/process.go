@@ -23,7 +23,7 @@ func (d *Directory) Process(id string) (process ServerProcess, registered bool) 
 	if !registered {
 		return process, false
 	}
-	process = ServerProcess{ID: id, RegistrationID: server.Lease, Incarnation: noIncarnation}
+	process = ServerProcess{ID: id, RegistrationID: server.RegistrationID, Incarnation: noIncarnation}
 	if stream, hasStream := d.streams.get(id); hasStream && !d.streamMayBeOutdated(stream) {
 		process.Incarnation = stream.Incarnation
 	}
@@ -37,13 +37,13 @@ func (d *Directory) ProcessState(process ServerProcess) (state ProcessState, reg
 	defer d.mu.RUnlock()
 	server, registered := d.servers.get(process.ID)
 	if registered {
-		registrationID = server.Lease
+		registrationID = server.RegistrationID
 	}
 	stream, hasStream := d.streams.get(process.ID)
 	switch {
 	case registered && registrationID == process.RegistrationID:
 		return ProcessRunning, registrationID
-	case !hasStream || stream.Left || stream.Incarnation != process.Incarnation:
+	case !hasStream || stream.Deregistered || stream.Incarnation != process.Incarnation:
 		return ProcessEnded, registrationID
 	case !registered || d.streamMayBeOutdated(stream):
 		return ProcessUnknown, registrationID

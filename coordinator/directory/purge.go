@@ -28,7 +28,7 @@ func (d *Directory) admitPurge() JobVerdict {
 // cancelMovesIn cancels the running moves of matching prompts, which hold token IDs. The caller holds d.mu.
 func (d *Directory) cancelMovesIn(filter purge.Filter, at registry.Micros) {
 	for _, id := range slices.Sorted(maps.Keys(d.jobs.active)) {
-		if j, _ := d.jobs.byID.get(id); j.Kind == registry.CommandMove && filter.Matches(j.Move.Prompt.Space) {
+		if j, _ := d.jobs.byID.get(id); j.Kind == registry.CommandMove && filter.Matches(j.Move.Prompt.Namespace) {
 			d.cancelJob(*j, CauseCancelled, at)
 		}
 	}
@@ -98,15 +98,15 @@ func (d *Directory) releasePinsIn(filter purge.Filter) int64 {
 func matchingPins(filter purge.Filter, table *pinTable, legacyPins *orderedMap[chunks.Name, Pin]) (
 	objects []*PinObject, legacy []chunks.Key, count int64) {
 	for o := range table.objects.each() {
-		if filter.Matches(o.Scope.Space) {
+		if filter.Matches(o.Scope.Namespace) {
 			objects = append(objects, o)
 		}
 	}
-	groups := map[chunks.Space]bool{}
+	groups := map[chunks.Namespace]bool{}
 	for pin := range legacyPins.each() {
-		if filter.Matches(pin.Space()) {
+		if filter.Matches(pin.Namespace()) {
 			legacy = append(legacy, pin.Key)
-			groups[pin.Space()] = true
+			groups[pin.Namespace()] = true
 		}
 	}
 	return objects, legacy, int64(len(objects) + len(groups))
@@ -140,7 +140,7 @@ func (d *Directory) DepartedServers() (ids []string) {
 // ExpiredServers returns the sorted IDs of the tracked servers that have timed out without deregistering.
 func (d *Directory) ExpiredServers() (ids []string) {
 	for stream := range captureMap(d, &d.streams).each() {
-		if stream.Silent && !stream.Left {
+		if stream.Absent && !stream.Deregistered {
 			ids = append(ids, stream.Instance)
 		}
 	}

@@ -51,12 +51,12 @@ type Cursor struct {
 	// Ended lists the incarnations of the server's earlier processes, oldest first.
 	Ended []int64
 
-	// Left is true if the server has deregistered. Its L1 events and capacities are rejected until it
+	// Deregistered is true if the server has deregistered. Its L1 events and capacities are rejected until it
 	// registers again or a new process reports.
-	Left bool
-	// Silent is true while the server is absent: it has deregistered or expired, and has not reported since.
+	Deregistered bool
+	// Absent is true while the server is absent: it has deregistered or expired, and has not reported since.
 	// Lookups do not return its L1 placements meanwhile.
-	Silent bool
+	Absent bool
 	// Since is the time at which the server deregistered or expired.
 	Since registry.Micros
 	// Renewed is true if no batch is known to have been sent after the server's latest registration.
@@ -86,8 +86,8 @@ type Hole struct{ From, To StreamPosition }
 
 // BatchStats holds the counters of event ingest since the cluster was created.
 type BatchStats struct {
-	// Applied, Duplicate, Late, Stale and Refused count the batches with the Verdict of the same name.
-	Applied, Duplicate, Late, Stale, Refused uint64
+	// Applied, Duplicate, Late, Stale and Rejected count the batches with the Verdict of the same name.
+	Applied, Duplicate, Late, Stale, Rejected uint64
 	// Missing counts the batches that were skipped by a gap in the sequence numbers. A skipped batch that arrives later
 	// is also counted in Late. Dropped counts the events that servers reported as lost.
 	Missing, Dropped uint64
@@ -100,7 +100,7 @@ func (s *BatchStats) counter(verdict Verdict) *uint64 {
 		Duplicate: &s.Duplicate,
 		Late:      &s.Late,
 		Stale:     &s.Stale,
-		Refused:   &s.Refused,
+		Rejected:  &s.Rejected,
 	}[verdict]
 }
 
@@ -156,7 +156,7 @@ func (d *Directory) sortedCursors() []*Cursor {
 
 // Streams returns the streams of all servers that have neither expired nor deregistered, sorted by server ID.
 func (d *Directory) Streams() []Stream {
-	cursors := slices.DeleteFunc(d.sortedCursors(), func(c *Cursor) bool { return c.Silent || !c.hasReported() })
+	cursors := slices.DeleteFunc(d.sortedCursors(), func(c *Cursor) bool { return c.Absent || !c.hasReported() })
 	streams := slices.Grow([]Stream(nil), len(cursors))
 	for _, cursor := range cursors {
 		newestSeq := cursor.Next.Seq

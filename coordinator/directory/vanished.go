@@ -31,10 +31,10 @@ func (d *Directory) ChangeVanished(change vanished.Change) {
 	var expiring []uint64
 	d.mu.Lock()
 	for server := range d.servers.each() {
-		if timeout, found := timeouts[server.Lease]; found {
+		if timeout, found := timeouts[server.RegistrationID]; found {
 			d.vanished.set(server.ID, vanished.Server{ID: server.ID, Address: server.Address(),
-				RegistrationID: server.Lease, RegisteredAt: server.At, LastSeen: timeout.LastSeen})
-			expiring = append(expiring, server.Lease)
+				RegistrationID: server.RegistrationID, RegisteredAt: server.At, LastSeen: timeout.LastSeen})
+			expiring = append(expiring, server.RegistrationID)
 		}
 	}
 	for record := range d.vanished.each() {

@@ -205,7 +205,7 @@ type Confirmation struct {
 // Confirm asks all members of the cluster, including this one, whether they have fulfilled a request. The result is
 // sorted by replica.
 func (e *Eraser) Confirm(ctx context.Context, request int64) []Confirmation {
-	replies := leaderrpc.AskAllJSON[progress](ctx, e.Node, e.Node.OtherMembers(), PeerPath, nil)
+	replies := leaderrpc.CallAllJSON[progress](ctx, e.Node, e.Node.OtherMembers(), PeerPath, nil)
 	replies = append(replies, leaderrpc.Reply[progress]{Member: e.Node.NodeID(), Value: e.current()})
 	answers := make([]Confirmation, len(replies))
 	for i, reply := range replies {

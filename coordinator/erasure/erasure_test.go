@@ -95,7 +95,7 @@ func (r *replica) OtherMembers() (ids []string) {
 	return ids
 }
 
-func (r *replica) AskMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
+func (r *replica) CallMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
 	if r.peers[id] == nil {
 		return nil, errors.New("down")
 	}

@@ -18,7 +18,7 @@ func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor,
 		return routers.Ancestor{}, false
 	}
 	model, _ := routers.SplitLoRATag(id.Model)
-	space := chunks.Space{Model: model, Salt: id.Salt, Tags: chunks.Tags(tags)}
+	space := chunks.Namespace{Model: model, Salt: id.Salt, Tags: chunks.Tags(tags)}
 	ancestor := routers.Ancestor{
 		NumTokens: info.NumTokens, ChunkHash: hash, InSharedPool: f.isInSharedPool(space, []byte(hash), servers),
 	}
@@ -32,7 +32,7 @@ func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor,
 // object group of a chunk. space and hash identify the chunk, and servers holds server IDs.
 //
 // An object group is the KV data of one kind of model layer, and a rank is one GPU worker's shard of that data.
-func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string) bool {
+func (f *Feed) isInSharedPool(space chunks.Namespace, hash []byte, servers []string) bool {
 	mounts := f.directory.Members().Mounts
 	table := f.directory.Chunks()
 	if len(mounts) == 0 {
@@ -47,7 +47,7 @@ func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string)
 	var layouts [][]chunks.RankSet
 	for _, tags := range f.prompts.Variants(space, nil) {
 		if tags.WithoutSuffix() == space.Tags {
-			variant := chunks.Space{Model: space.Model, Salt: space.Salt, Tags: tags}
+			variant := chunks.Namespace{Model: space.Model, Salt: space.Salt, Tags: tags}
 			layouts = append(layouts, table.EnginesIn(variant)...)
 		}
 	}

@@ -19,8 +19,8 @@ type Options struct {
 	HashAlgorithm string
 	// ChunkSize is used for lookups until the fleet's chunk size is known. Default: 256.
 	ChunkSize int
-	// TextMemory makes Learn store token IDs if it is positive. The prefix store's limits bound what Learn keeps.
-	TextMemory int64
+	// TokenMemory makes Learn store token IDs if it is positive. The prefix store's limits bound what Learn keeps.
+	TokenMemory int64
 }
 
 // Feed gives KV-cache-aware routers access to this replica's directory. It answers which MP servers hold a prefix of a
@@ -54,7 +54,7 @@ func New(o Options) (*Feed, error) {
 	f := &Feed{
 		directory:    o.Directory,
 		prompts:      prompts.New(o.Directory, cmp.Or(o.HashAlgorithm, tokens.Blake3), o.ChunkSize),
-		learnEnabled: o.TextMemory > 0,
+		learnEnabled: o.TokenMemory > 0,
 	}
 	hasher, err := f.prompts.For(lmcache.DefaultChunkSize) // Hasher.Next accepts chunks of any size
 	if err != nil {
@@ -71,7 +71,7 @@ func New(o Options) (*Feed, error) {
 func (f *Feed) ChunkSize() int { return int(f.directory.ChunkSize()) }
 
 // Learn returns the hash of the chunk with the given token IDs, which come from an engine's KV event. parent is the
-// hash of the preceding chunk, or "" for the first chunk of a prompt. Only if Options.TextMemory is positive, Learn
+// hash of the preceding chunk, or "" for the first chunk of a prompt. Only if Options.TokenMemory is positive, Learn
 // also stores the token IDs in this replica's prefix store, for MP servers that report chunks without token IDs.
 //
 // Learn stores nothing and returns "" if the fleet's chunk size is unknown or differs from len(tokens), or if no hasher

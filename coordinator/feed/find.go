@@ -51,19 +51,19 @@ func (f *Feed) FindAndExtend(q *routers.Query, engines []routers.EnginePrefix,
 		tokens = nil // no hashes are needed, but Match must still overrule the engines' connector events
 	}
 	search := searchPool.Get().(*prompts.Search)
-	space := chunks.Space{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}
-	selector := prompts.Selector{Space: space, World: q.WorldSize, Attached: f.directory.Attached()}
+	space := chunks.Namespace{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}
+	selector := prompts.Selector{Namespace: space, World: q.WorldSize, Attached: f.directory.Attached()}
 	if f.prompts.Find(tokens, selector, engines, search) != nil {
 		return into
 	}
 	for i := range search.Servers {
 		if server := &search.Servers[i]; server.Registered && server.Usable > 0 {
 			into = append(into, routers.PrefixMatch{
-				Holder: routers.Holder{Server: server.ID},
-				CPU:    server.L1 * search.Size,
-				Disk:   server.Usable * search.Size,
-				Shared: server.Shared * search.Size,
-				Quiet:  f.directory.SuspectOrDraining(server.ID),
+				Holder:   routers.Holder{Server: server.ID},
+				CPU:      server.L1 * search.Size,
+				Disk:     server.Usable * search.Size,
+				Shared:   server.Shared * search.Size,
+				MayLeave: f.directory.SuspectOrDraining(server.ID),
 			})
 		}
 	}

@@ -14,7 +14,7 @@ import (
 func TestFindAndExtend_CountsOnlyChunksThatAnAttachedEngineCanLoad(t *testing.T) {
 	const chunkSize, anyWorld = 2, 0
 	dir := &directory.Directory{}
-	dir.Register(directory.Registration{ID: "a", IP: "10.0.0.1", HTTPPort: 8080, Lease: 1}, chunkSize)
+	dir.Register(directory.Registration{ID: "a", IP: "10.0.0.1", HTTPPort: 8080, RegistrationID: 1}, chunkSize)
 	dir.Attached().Track("a")
 	hasher, _ := tokens.New(tokens.Blake3, chunkSize)
 	prompt, seq := []uint32{1, 2, 3, 4}, int64(0)

@@ -39,7 +39,7 @@ func newFleet(t testing.TB, chunkSize int) *fleet {
 }
 
 func (f *fleet) feed() *Feed {
-	feed, err := New(Options{Directory: f.Directory, TextMemory: 1 << 20})
+	feed, err := New(Options{Directory: f.Directory, TokenMemory: 1 << 20})
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -74,7 +74,7 @@ func (f *fleet) learnFromEngine(feed *Feed, ids []uint32) {
 func (f *fleet) register(ids ...string) {
 	for _, id := range ids {
 		f.registrationID++
-		f.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 1, Lease: f.registrationID}, 0)
+		f.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 1, RegistrationID: f.registrationID}, 0)
 	}
 }
 

@@ -43,7 +43,7 @@ func (f *Feed) FollowPlacements(ctx context.Context, update func([]routers.Chunk
 	defer f.directory.Unwatch()
 	s := &subscription{
 		feed: f, deliver: update, placementWatch: watch, storeWatch: f.directory.Prefixes().Watch(watch.Wake),
-		namespaces: map[chunks.Space]*namespace{}, published: newPublishedChunks(),
+		namespaces: map[chunks.Namespace]*namespace{}, published: newPublishedChunks(),
 		copies: newCopyBuilder(f.directory.Attached()),
 	}
 	defer s.close()
@@ -105,7 +105,7 @@ type subscription struct {
 	hasUnresolved bool
 
 	// namespaces holds the published state for each combination of model, cache salt and tags.
-	namespaces map[chunks.Space]*namespace
+	namespaces map[chunks.Namespace]*namespace
 	// byScope holds the same namespaces by their scope. The scopes of deleted ones are nil, and listed in freeScopes.
 	byScope    []*namespace
 	freeScopes []uint32
@@ -266,7 +266,7 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 // getOrCreateNamespace returns the namespace for a family's model, cache salt and tags, and creates it if necessary. It
 // returns nil if the family has a client-defined tag, because such chunks are never published.
 func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
-	space := family.Space()
+	space := family.Namespace()
 	space.Tags = space.Tags.WithoutSuffix()
 	ns := s.namespaces[space]
 	if ns == nil && hasPublishableTags(space.Tags) {

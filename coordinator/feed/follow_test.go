@@ -77,7 +77,7 @@ func withTokenIDs(feed *Feed) func(context.Context, func([]routers.Chunk)) error
 					continue
 				}
 				var ok bool
-				if c.Text, ok = feed.TokenIDs(c.ChunkID); !ok {
+				if c.Tokens, ok = feed.TokenIDs(c.ChunkID); !ok {
 					c.Copies = nil
 				}
 				c.NumTokens = 0
@@ -241,7 +241,7 @@ func (p *randomChanges) step() string {
 		return "deregister " + server
 	case n == 9:
 		if s, ok := p.Server(server); ok {
-			p.Expire([]uint64{s.Lease}, nil, 1)
+			p.Expire([]uint64{s.RegistrationID}, nil, 1)
 		}
 		return "expire " + server
 	case n == 10:
@@ -397,8 +397,8 @@ func TestFollowPlacements_ProvidesTokenIDsOnDemand(t *testing.T) {
 	sub := f.subscribe(feed.FollowPlacements)
 	sub.awaitLen(1)
 	for id, c := range sub.snapshot() {
-		if c.Text.Len() != 0 || c.NumTokens != size {
-			t.Errorf("got %d token IDs and NumTokens %d, want 0 and %d", c.Text.Len(), c.NumTokens, size)
+		if c.Tokens.Len() != 0 || c.NumTokens != size {
+			t.Errorf("got %d token IDs and NumTokens %d, want 0 and %d", c.Tokens.Len(), c.NumTokens, size)
 		}
 		if text, ok := feed.TokenIDs(id); !ok || !reflect.DeepEqual(text.Append(nil), ids) {
 			t.Errorf("TokenIDs: got %v, %t; want %v", text.Append(nil), ok, ids)

@@ -83,7 +83,7 @@ func (f *fleet) expectedChunks() map[routers.ChunkID]routers.Chunk {
 			continue
 		}
 		chunk := routers.Chunk{ChunkID: id, Parent: f.contents[id.Hash].parent, Copies: m.copies(id)}
-		chunk.Text.Packed, chunk.Text.Width = directory.PackTokens(nil, f.contents[id.Hash].tokens)
+		chunk.Tokens.Packed, chunk.Tokens.Width = directory.PackTokens(nil, f.contents[id.Hash].tokens)
 		if len(chunk.Copies) > 0 {
 			expected[id] = chunk
 		}

@@ -14,7 +14,7 @@ import (
 // separately, the eviction of a chunk with old weights would make them forget the one with the new.
 type namespace struct {
 	// space is the model, cache salt and tags that the chunks share. The tags have no suffix.
-	space chunks.Space
+	space chunks.Namespace
 	// model is the name under which routers know the model or its LoRA adapter.
 	model string
 
@@ -34,7 +34,7 @@ type namespace struct {
 }
 
 // newNamespace returns a namespace in which nothing is published.
-func newNamespace(space chunks.Space, scope uint32) *namespace {
+func newNamespace(space chunks.Namespace, scope uint32) *namespace {
 	model := routers.JoinLoRATag(space.Model, space.Tags.Map()[routers.TagLoRA])
 	return &namespace{space: space, model: model, scope: scope}
 }
@@ -60,7 +60,7 @@ func (ns *namespace) refreshLayouts(table *chunks.Table, engines *attached.Table
 	ns.generation = generation
 	ns.layouts = nil
 	ns.suffixes = map[string]bool{}
-	if table.HasSpace(ns.space) {
+	if table.HasNamespace(ns.space) {
 		ns.addSuffix(table, engines, "")
 	}
 	for _, suffix := range table.Suffixes(ns.space) {

@@ -125,7 +125,7 @@ func (f *fixture) locked(change func()) {
 
 func (f *fixture) OtherMembers() []string { return []string{"0", "1", "2"} }
 
-func (f *fixture) AskMember(_ context.Context, id, path string, body []byte) ([]byte, error) {
+func (f *fixture) CallMember(_ context.Context, id, path string, body []byte) ([]byte, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	w := httptest.NewRecorder()
@@ -133,13 +133,13 @@ func (f *fixture) AskMember(_ context.Context, id, path string, body []byte) ([]
 	return w.Body.Bytes(), nil
 }
 
-func (f *fixture) AskLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
+func (f *fixture) CallLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
 	var leader int
 	f.locked(func() { leader = f.leader })
 	if leader < 0 {
 		return nil, errors.New("no leader")
 	}
-	return f.AskMember(ctx, fmt.Sprint(leader), path, body)
+	return f.CallMember(ctx, fmt.Sprint(leader), path, body)
 }
 
 func (f *fixture) scrape(ctx context.Context, server directory.Server, visit func([]byte) error) (time.Time, error) {
@@ -156,7 +156,7 @@ func (f *fixture) scrape(ctx context.Context, server directory.Server, visit fun
 		return time.Time{}, errors.New("no longer registered")
 	}
 	if renderTime > 0 && !backoff.Sleep(ctx, renderTime) {
-		return time.Time{}, &client.Error{Failure: plan.NoAnswer, Why: "timed out"}
+		return time.Time{}, &client.Error{Failure: plan.NoResponse, Why: "timed out"}
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -193,7 +193,7 @@ func (f *fixture) start(id string, p2p bool) {
 }
 
 func (f *fixture) register(id string, p2p bool) {
-	registration := directory.Registration{ID: id, IP: "127.0.0.1", HTTPPort: 1, Lease: 1}
+	registration := directory.Registration{ID: id, IP: "127.0.0.1", HTTPPort: 1, RegistrationID: 1}
 	if p2p {
 		registration.P2PURL = id + ":1"
 	}

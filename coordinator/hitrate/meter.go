@@ -29,8 +29,8 @@ const (
 // Cluster gives access to the other replicas; *cluster.Node implements it.
 type Cluster interface {
 	leaderrpc.Members
-	// AskLeader fails on the leader itself.
-	AskLeader(ctx context.Context, path string, body []byte) ([]byte, error)
+	// CallLeader fails on the leader itself.
+	CallLeader(ctx context.Context, path string, body []byte) ([]byte, error)
 }
 
 // Options are the dependencies of a Meter.
@@ -111,7 +111,7 @@ func (m *Meter) version() version {
 func (m *Meter) Follow(ctx context.Context) error {
 	for backoff.Sleep(ctx, followInterval) {
 		if m.opts.Directory.Version().Registered > 0 { // A cluster without MP servers has nothing to copy.
-			m.fetch(ctx, m.opts.Cluster.AskLeader)
+			m.fetch(ctx, m.opts.Cluster.CallLeader)
 		}
 	}
 	return nil
@@ -128,7 +128,7 @@ func (m *Meter) fetch(ctx context.Context, ask func(context.Context, string, []b
 // fetchFromAll adopts the newest ledger of all replicas.
 func (m *Meter) fetchFromAll(ctx context.Context) {
 	c := m.opts.Cluster
-	for _, reply := range leaderrpc.AskAll(ctx, c, c.OtherMembers(), ledgerPath, m.ledgerRequest()) {
+	for _, reply := range leaderrpc.CallAll(ctx, c, c.OtherMembers(), ledgerPath, m.ledgerRequest()) {
 		m.adopt(reply.Value, reply.Err)
 	}
 }

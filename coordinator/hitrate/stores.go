@@ -102,7 +102,7 @@ func newStoreWatcher(d *directory.Directory) *storeWatcher {
 // Observes excludes the servers of multi-node engines, which store different data under the same keys.
 func (w *storeWatcher) Observes(server string) bool { return !w.directory.MultiNode(server) }
 
-func (w *storeWatcher) Deleted(string, chunks.Space, []byte) {}
+func (w *storeWatcher) Deleted(string, chunks.Namespace, []byte) {}
 
 func (w *storeWatcher) BatchApplied(b *directory.Batch, _ directory.StreamState) {
 	isFirst := b.Seq == 1 && b.Part == 0

@@ -363,7 +363,7 @@ func BenchmarkApplyStores(b *testing.B) {
 	for _, name := range []string{"unwatched", "watched"} {
 		b.Run(name, func(b *testing.B) {
 			d := &directory.Directory{}
-			d.Register(directory.Registration{ID: "a", Lease: 1}, chunkSize)
+			d.Register(directory.Registration{ID: "a", RegistrationID: 1}, chunkSize)
 			if name == "watched" {
 				d.ObserveDeletes(newStoreWatcher(d))
 			}

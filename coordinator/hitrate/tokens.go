@@ -52,7 +52,7 @@ func (c converter) storedRanks(kind engineKind) int {
 		return ranks
 	}
 	ranks := 0
-	for _, layout := range c.table.EnginesIn(chunks.Space{Model: kind.model}) {
+	for _, layout := range c.table.EnginesIn(chunks.Namespace{Model: kind.model}) {
 		inLayout := 0
 		for _, set := range layout {
 			if set.Group == 0 && kindOf(&set.Family) == kind {

@@ -22,7 +22,7 @@ func (c *copier) handleFailure(l *load, err error) {
 	switch {
 	case probed && !prefetchable, errors.Is(err, errNotStaged):
 		// The cause is the model or the drained server, and has already been recorded.
-	case plan.Refuses(err, plan.NoLayout):
+	case plan.IsRejection(err, plan.NoLayout):
 		engine := entryOf(c.engines, t.engine(l.last.engineKind))
 		engine.missingAt = c.Now()
 		engine.servesOtherModel = t.status.HasEngine
@@ -30,7 +30,7 @@ func (c *copier) handleFailure(l *load, err error) {
 		c.handleTimeout(l)
 	case errors.Is(err, errFoundNothing) && !l.staging.fellShort && c.peersMayBeMissing(t):
 		t.paused[l.last.Model] = true
-	case errors.Is(err, errTargetLeft), requestFailed && failure != plan.Refused:
+	case errors.Is(err, errTargetLeft), requestFailed && failure != plan.Rejected:
 		c.countTargetFailure(l, true) // The target may be restarting.
 	default:
 		if !errors.Is(err, errFoundPart) && !l.staging.fellShort {

@@ -66,10 +66,10 @@ type resolvedPrefix struct {
 // prompt returns the prefix as chunk hashes, for lookups in the directory.
 func (p *resolvedPrefix) prompt() chunks.Prompt {
 	return chunks.Prompt{
-		Space:  p.last.Space,
-		World:  p.last.worldSize,
-		Width:  len(p.hashes[0]),
-		Hashes: []byte(strings.Join(p.hashes, "")),
+		Namespace: p.last.Namespace,
+		World:     p.last.worldSize,
+		Width:     len(p.hashes[0]),
+		Hashes:    []byte(strings.Join(p.hashes, "")),
 	}
 }
 

@@ -151,7 +151,7 @@ func (c *copier) giveUp(p *prefix, reason string) {
 // engineKind identifies the inference engines that can use each other's chunks: those with the same namespace
 // (model, cache salt and tags) and the same world size.
 type engineKind struct {
-	chunks.Space
+	chunks.Namespace
 	// worldSize is the number of GPU ranks across which the engine splits each chunk.
 	worldSize int
 }
@@ -170,7 +170,7 @@ func chunkRefOf(c *chunks.Candidate) chunkRef {
 
 // engineKindOf returns the namespace and world size of the engines that use the keys of a key family.
 func engineKindOf(family *chunks.Family) engineKind {
-	return engineKind{Space: family.Space(), worldSize: worldSizeOf(family.Ranks)}
+	return engineKind{Namespace: family.Namespace(), worldSize: worldSizeOf(family.Ranks)}
 }
 
 // prefix is a prompt prefix, the unit of work of a drain or warm-up. A prefetch of the prefix loads every chunk from

@@ -180,7 +180,7 @@ func (c *copier) touch(t *plan.Task, server directory.Server, prefixes []*prefix
 		if finished == len(requested) {
 			return requested, nil
 		}
-		if err := results.Receive(t); err != nil && !plan.Refuses(err, "") && len(prefixes) > 0 {
+		if err := results.Receive(t); err != nil && !plan.IsRejection(err, "") && len(prefixes) > 0 {
 			c.Logger.Warn("cannot update the LRU order of an MP server's chunks",
 				"event_id", c.job.ID, "instance", server.ID, "error", err)
 			prefixes = nil

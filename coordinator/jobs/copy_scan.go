@@ -95,7 +95,9 @@ func (w *wantedChunk) neededSince() int { return max(w.firstPass, w.evictedPass)
 
 func (w *wantedChunk) id() candidateID { return candidateID{family: w.Family, hash: w.Hash} }
 
-func (w *wantedChunk) name() plan.Chunk { return plan.Chunk{Space: w.Family.Space(), Hash: w.Hash} }
+func (w *wantedChunk) name() plan.Chunk {
+	return plan.Chunk{Namespace: w.Family.Namespace(), Hash: w.Hash}
+}
 
 // chunkOrder sorts the most valuable chunks first.
 type chunkOrder func(a, b *wantedChunk) int

@@ -108,7 +108,7 @@ type engineHistory struct {
 }
 
 func (t *target) engine(kind engineKind) targetEngine {
-	return targetEngine{registrationID: t.Lease, engineModel: kind.engineModel()}
+	return targetEngine{registrationID: t.RegistrationID, engineModel: kind.engineModel()}
 }
 
 // setTargets makes servers the targets of the current pass.
@@ -139,7 +139,7 @@ func (c *copier) setTargets(servers []directory.Server, statuses map[string]plan
 		c.setCapacity(t, cmp.Or(capacity, smallest))
 		c.targets = append(c.targets, t)
 		if t.available() {
-			available = append(available, server.Lease)
+			available = append(available, server.RegistrationID)
 		}
 	}
 
@@ -157,7 +157,7 @@ func (c *copier) setTargets(servers []directory.Server, statuses map[string]plan
 }
 
 func (c *copier) updateHistory(t *target) {
-	h := entryOf(c.servers, t.Lease)
+	h := entryOf(c.servers, t.RegistrationID)
 	if h.firstSeen.IsZero() {
 		h.firstSeen = c.Now()
 		h.peersChangedAt = c.Now()

@@ -55,15 +55,15 @@ func (c *copier) transfer(t *plan.Task, l *load) (plan.PrefetchResult, error) {
 
 		switch {
 		case err == nil:
-			c.sizer.succeeded(l.target.Lease, p.bytes, took)
+			c.sizer.succeeded(l.target.RegistrationID, p.bytes, took)
 			present = p.end
 			if present == len(l.hashes) {
 				return result, nil
 			}
 		case missedChunks && took >= slowFailure && p.end-p.begin > 1 && !l.staging.fellShort:
-			c.sizer.failed(l.target.Lease, p.bytes) // A smaller part may meet LMCache's deadline.
+			c.sizer.failed(l.target.RegistrationID, p.bytes) // A smaller part may meet LMCache's deadline.
 		case errors.Is(err, errPrefetchTimeout):
-			c.sizer.failed(l.target.Lease, p.bytes)
+			c.sizer.failed(l.target.RegistrationID, p.bytes)
 			return result, err
 		default:
 			return result, err
@@ -93,7 +93,7 @@ func (c *copier) awaitNextPart(t *plan.Task, l *load, begin int) part {
 	// Take as many chunks as these limits allow, or more if the prefix would otherwise need over maxParts requests.
 	count := max(maxBytes/l.bytesPerChunk(), int64(len(l.hashes)/maxParts))
 	// The size that fits into LMCache's deadline takes precedence, but a part has at least one chunk.
-	count = max(min(count, c.sizer.size(l.target.Lease)/l.bytesPerChunk()), 1)
+	count = max(min(count, c.sizer.size(l.target.RegistrationID)/l.bytesPerChunk()), 1)
 	count = min(count, int64(len(l.hashes)-begin))
 	p := part{begin: begin, end: begin + int(count), bytes: count * l.bytesPerChunk()}
 

@@ -49,7 +49,7 @@ func (d *drain) selectPeers() []directory.Server {
 			lacksEngine[engine.registrationID] = lacksEngine[engine.registrationID] || !history.missingAt.IsZero()
 		}
 		for _, server := range servers {
-			unsuitable[server.ID] = lacksEngine[server.Lease] || d.Directory.Draining(server.ID) ||
+			unsuitable[server.ID] = lacksEngine[server.RegistrationID] || d.Directory.Draining(server.ID) ||
 				d.Directory.P2PTransportsDiffer(server.ID, d.job.Server.ID)
 		}
 		seed := xxh3.HashString(d.job.Server.ID)

@@ -76,7 +76,7 @@ func (c *copier) stagingObstacle(p *prefix) (reason string) {
 func (c *copier) handleStagingFailure(l *load, err error) {
 	c.Logger.Debug("staging failed", "event_id", c.job.ID, "instance", l.source.ID, "error", err)
 	switch s := &c.staging; {
-	case plan.Refuses(err, plan.NoLayout):
+	case plan.IsRejection(err, plan.NoLayout):
 		s.noEngineAt[l.last.engineModel()] = c.Now()
 	case errors.Is(err, errPrefetchTimeout):
 		s.failures += 2
@@ -89,7 +89,7 @@ func (c *copier) handleStagingFailure(l *load, err error) {
 // addStaged takes a reference to each chunk of a load's prefix.
 func (c *copier) addStaged(l *load) {
 	table := c.Directory.Chunks()
-	engines := table.EnginesIn(l.last.Space)
+	engines := table.EnginesIn(l.last.Namespace)
 	l.staging.isUsed = true
 	for _, hash := range l.hashes {
 		ref := chunkRef{engineKind: l.last.engineKind, hash: hash}

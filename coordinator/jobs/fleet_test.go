@@ -100,12 +100,12 @@ func (f *fleet) intercept(action plan.Action) (handled bool) {
 }
 
 var (
-	errReset = &plan.Error{Failure: plan.NoAnswer, Message: "connection reset"}
+	errReset = &plan.Error{Failure: plan.NoResponse, Message: "connection reset"}
 	// errNoop makes a server accept a prefetch without doing anything.
 	errNoop error = &plan.Error{}
 )
 
-func refusal(message string) error { return &plan.Error{Failure: plan.Refused, Message: message} }
+func refusal(message string) error { return &plan.Error{Failure: plan.Rejected, Message: message} }
 
 func withoutEngine(string, *plan.Prompt) error { return refusal("no layout registered for m") }
 

@@ -96,7 +96,7 @@ func (r *indexRepair) stop() {
 func (r *indexRepair) watchPrompt(observe func(plan.Events)) *plan.Watch {
 	watch := &plan.Watch{Server: r.target.ID, Chunks: map[plan.Chunk]bool{}, Accesses: true}
 	for hash := range slices.Chunk(r.prompt.Hashes, r.prompt.Width) {
-		watch.Chunks[plan.Chunk{Space: r.prompt.Space, Hash: string(hash)}] = true
+		watch.Chunks[plan.Chunk{Namespace: r.prompt.Namespace, Hash: string(hash)}] = true
 	}
 	r.Watch(watch, observe)
 	return watch

@@ -133,7 +133,8 @@ func newMove(r *Run) *move {
 		waitingFor: "the target has not loaded the prompt",
 		request:    plan.Prompt{Model: stored.Model, WorldSize: stored.WorldSize, Salt: stored.Salt, Tags: stored.Tags},
 		prompt: chunks.Prompt{
-			Space: stored.Space, World: int(stored.WorldSize), Width: int(stored.HashBytes), Hashes: stored.Hashes,
+			Namespace: stored.Namespace, World: int(stored.WorldSize), Width: int(stored.HashBytes),
+			Hashes: stored.Hashes,
 		},
 	}
 	for _, token := range stored.Tokens {

@@ -35,7 +35,7 @@ func (m *move) watchTarget() {
 	watch := &plan.Watch{Server: m.job.Move.Target.ID, Chunks: map[plan.Chunk]bool{}}
 	indexOf := map[string]int{}
 	for i, chunk := range m.chunks {
-		watch.Chunks[plan.Chunk{Space: m.prompt.Space, Hash: chunk.hash}] = true
+		watch.Chunks[plan.Chunk{Namespace: m.prompt.Namespace, Hash: chunk.hash}] = true
 		indexOf[chunk.hash] = i
 	}
 	m.Watch(watch, func(events plan.Events) {
@@ -105,7 +105,7 @@ func (m *move) indexedChunkBytes() (total int64) {
 
 // key returns the key, in object group 0, for one rank of a chunk of the prompt.
 func (m *move) key(chunk int, kvRank int64) chunks.Key {
-	space := m.prompt.Space
+	space := m.prompt.Namespace
 	hash := []byte(m.chunks[chunk].hash)
 	return chunks.Key{Hash: hash, Model: space.Model, Salt: space.Salt, Tags: space.Tags, Rank: kvRank}
 }

@@ -43,7 +43,7 @@ func inheritLateDeletes(d Directory, now time.Time) lateDeletes {
 
 // lacksResponse reports whether a job has failed while a request may have been in flight.
 func lacksResponse(job *directory.Job) bool {
-	return job.Result.Cause == plan.Cause(plan.NoAnswer) || job.Result.Cause == CauseInternal
+	return job.Result.Cause == plan.Cause(plan.NoResponse) || job.Result.Cause == CauseInternal
 }
 
 // update returns a copy with the moves whose delete got no response, and without those whose record has expired.

@@ -33,7 +33,7 @@ func (m *move) load(t *plan.Task) error {
 		bytes := int64(added) * m.chunkBytes
 
 		switch failure := plan.FailureOf(err); {
-		case failure != 0 && failure != plan.Refused && m.progress.Accepted:
+		case failure != 0 && failure != plan.Rejected && m.progress.Accepted:
 			m.waitingFor = err.Error() // The target has responded before, so this may pass.
 		case errors.Is(err, errTargetLeft):
 			return serverLeftError(m.target.ID)
@@ -42,12 +42,12 @@ func (m *move) load(t *plan.Task) error {
 		case result.FoundAll() && end == len(m.chunks):
 			return nil
 		case result.FoundAll():
-			m.sizer.succeeded(m.target.Lease, bytes, took)
+			m.sizer.succeeded(m.target.RegistrationID, bytes, took)
 			loaded = end
 			incomplete = 0
 			continue
 		case took >= slowFailure && bytes > m.chunkBytes: // The load has probably exceeded LMCache's deadline.
-			m.sizer.failed(m.target.Lease, bytes)
+			m.sizer.failed(m.target.RegistrationID, bytes)
 			m.waitingFor = "the transfers to " + Quote(m.target.ID) + " are too slow"
 		case m.peersMayBeMissing():
 			m.waitingFor = Quote(m.target.ID) + " may not have found its P2P peers yet"
@@ -67,7 +67,7 @@ func (m *move) load(t *plan.Task) error {
 func (m *move) nextPrefix(loaded int) (end, added int) {
 	limit := len(m.chunks)
 	if m.chunkBytes > 0 {
-		limit = int(max(m.sizer.size(m.target.Lease)/m.chunkBytes, 1))
+		limit = int(max(m.sizer.size(m.target.RegistrationID)/m.chunkBytes, 1))
 	}
 	// After lost events, a chunk that the directory lists on the target may still need a transfer.
 	trustsIndex := m.Directory.IndexState(m.target.ID) == directory.IndexComplete
@@ -91,7 +91,7 @@ func (m *move) prefetchPrefix(t *plan.Task, length int) (result plan.PrefetchRes
 	}
 	for range m.requestAttempts(t) { // A prefetch is idempotent.
 		result, err = m.prefetchWhile(t, m.target, request, m.beforePoll)
-		if failure := plan.FailureOf(err); failure != plan.Unreachable && failure != plan.NoAnswer {
+		if failure := plan.FailureOf(err); failure != plan.Unreachable && failure != plan.NoResponse {
 			break
 		}
 	}

@@ -101,5 +101,5 @@ func (r *Run) pollDelay(acceptedAt time.Time) time.Duration {
 // stillRegistered reports whether a server still has the given registration.
 func (r *Run) stillRegistered(server directory.Server) bool {
 	current, registered := r.Directory.Server(server.ID)
-	return registered && current.Lease == server.Lease
+	return registered && current.RegistrationID == server.RegistrationID
 }

@@ -28,7 +28,7 @@ type tenantCount struct {
 // isFinal reports whether asking again is futile. A single refusal may be a passing HTTP error.
 func (c tenantCount) isFinal(attempts int) bool {
 	const maxRefusals = 3
-	refused := plan.FailureOf(c.err) == plan.Refused && attempts >= maxRefusals
+	refused := plan.FailureOf(c.err) == plan.Rejected && attempts >= maxRefusals
 	return c.err == nil || c.err == errQueueOverflowed || refused
 }
 
@@ -73,7 +73,7 @@ func (p *purger) readWrites(t *plan.Task) map[uint64]int64 {
 		read := &plan.ReadCounters{Server: server}
 		t.Do(read)
 		if read.Err == nil {
-			writes[server.Lease] = read.Counters.All.Written
+			writes[server.RegistrationID] = read.Counters.All.Written
 		}
 	})
 	return writes

@@ -216,7 +216,7 @@ func (p *purger) send(t *plan.Task, q *purgeRequest) error {
 		p.failedAt[adapter] = p.Now()
 		s.obstacle = purge.ServerUnreachable
 		s.lastError = action.Err.Error()
-		if failure == plan.Refused || failure == plan.BadAnswer {
+		if failure == plan.Rejected || failure == plan.BadResponse {
 			s.obstacle = purge.DeleteFailed
 		} else if plan.IsPaused(action.Err) {
 			s.obstacle = purge.DeletesPaused

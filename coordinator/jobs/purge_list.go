@@ -111,7 +111,7 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 			token = page.Next
 			respondedAt = p.Now()
 			pause = listPageDelay
-		case plan.Refuses(page.Err, "does not support listing"):
+		case plan.IsRejection(page.Err, "does not support listing"):
 			return nil
 		case p.Since(respondedAt) >= inspectionPatience:
 			i.err = page.Err.Error()
@@ -131,7 +131,7 @@ func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, names *s
 			key = object.Key
 		}
 		switch {
-		case p.spec.Matches(key.Space()):
+		case p.spec.Matches(key.Namespace()):
 			q.keys = append(q.keys, key)
 			i.keys++
 			i.bytes += object.Size
@@ -139,7 +139,7 @@ func (p *purger) readPage(t *plan.Task, i *inspection, page *plan.List, names *s
 				i.guessed = append(i.guessed, key)
 			}
 		case !i.preservesNames && names.MayStandFor(object.Model, p.spec.Model) &&
-			p.spec.Matches(chunks.Space{Model: p.spec.Model, Salt: key.Salt}):
+			p.spec.Matches(chunks.Namespace{Model: p.spec.Model, Salt: key.Salt}):
 			i.ambiguous++
 		}
 	}

@@ -71,7 +71,7 @@ func (p *purger) testGuesses(t *plan.Task, i *inspection) error {
 	}
 	watch := &plan.Watch{Server: i.server.ID, Chunks: map[plan.Chunk]bool{}, L2Deletes: true}
 	for _, key := range guessed {
-		watch.Chunks[plan.Chunk{Space: key.Space(), Hash: string(key.Hash)}] = true
+		watch.Chunks[plan.Chunk{Namespace: key.Namespace(), Hash: string(key.Hash)}] = true
 	}
 	reported := map[plan.Chunk]bool{}
 	allReported := func() bool { return len(reported) == len(watch.Chunks) }

@@ -63,7 +63,7 @@ func (p *purger) probePrompts(servers []directory.Server) map[string][]plan.Prom
 	table := p.Directory.Chunks()
 	scope := withoutWindow(p.Directory.Scope(p.timestamp(), 0))
 	for id, c := range table.EachCandidate(slices.Sorted(maps.Keys(lacking)), chunks.PresentInL1, scope) {
-		if !lacking[id] || p.spec.Matches(c.Family.Space()) {
+		if !lacking[id] || p.spec.Matches(c.Family.Namespace()) {
 			continue
 		}
 		switch parent, known := p.tokens().Parent(c.Hash); {
@@ -89,7 +89,7 @@ func (env *Env) heldPromptsUpTo(server string, c *chunks.Candidate) []plan.Promp
 		return nil
 	}
 	table := env.Directory.Chunks()
-	for _, part := range slices.Concat(table.EnginesIn(c.Family.Space())...) {
+	for _, part := range slices.Concat(table.EnginesIn(c.Family.Namespace())...) {
 		incomplete := table.RanksAt(server, chunks.L1, part.Family, []byte(c.Hash))&part.All != part.All
 		if worldSizeOf(part.Ranks) == worldSizeOf(c.Family.Ranks) && incomplete {
 			return nil
@@ -101,7 +101,7 @@ func (env *Env) heldPromptsUpTo(server string, c *chunks.Candidate) []plan.Promp
 // promptsUpTo returns a prefetch of the first chunk of c's prompt, followed by one that extends to c if that is a later
 // chunk. It returns nil unless the token IDs are known and LMCache can prefetch the model.
 func (env *Env) promptsUpTo(c *chunks.Candidate) []plan.Prompt {
-	space := c.Family.Space()
+	space := c.Family.Namespace()
 	worldSize := worldSizeOf(c.Family.Ranks)
 	if !env.canPrefetch(space) {
 		return nil
@@ -124,7 +124,7 @@ func (env *Env) promptsUpTo(c *chunks.Candidate) []plan.Prompt {
 }
 
 // canPrefetch reports whether a model has only one object group, as LMCache's prefetch requires.
-func (env *Env) canPrefetch(space chunks.Space) bool {
+func (env *Env) canPrefetch(space chunks.Namespace) bool {
 	for _, part := range slices.Concat(env.Directory.Chunks().EnginesIn(space)...) {
 		if part.Group != 0 {
 			return false

@@ -76,7 +76,7 @@ func (p *purger) newFallbackSearches(servers []string, scope chunks.Scope) map[s
 	searches := map[string]*fallbackSearch{}
 	prefetchable := map[string]bool{}
 	for id, c := range p.Directory.Chunks().EachCandidate(servers, chunks.PresentInL1, scope) {
-		space := c.Family.Space()
+		space := c.Family.Namespace()
 		if _, seen := prefetchable[space.Model]; !seen {
 			prefetchable[space.Model] = p.canPrefetch(space)
 		}
@@ -94,7 +94,7 @@ func (p *purger) newFallbackSearches(servers []string, scope chunks.Scope) map[s
 // fallbackFor returns a prefetch of the first chunk of c's prompt. It returns nil if the token IDs are unknown, the
 // server does not serve the model, the purge selects the prompt, or the search has already found that chunk.
 func (p *purger) fallbackFor(search *fallbackSearch, c *chunks.Candidate) []plan.Prompt {
-	space := c.Family.Space()
+	space := c.Family.Namespace()
 	if _, hasTokens := p.tokens().Parent(c.Hash); !hasTokens || !search.models[space.Model] || p.spec.Matches(space) {
 		return nil
 	}

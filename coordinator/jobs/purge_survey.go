@@ -42,7 +42,7 @@ func (p *purger) checkOf(server directory.Server) (check memoryCheck, valid bool
 	stream, _ := p.Directory.StreamState(server.ID)
 	hasNewGap := stream.Gap && !check.stream.Gap
 	lostEvents := !stream.Continues(check.stream) || hasNewGap
-	isCurrent := check.at.After(p.lastDeleteAt) && check.registrationID == server.Lease && !lostEvents
+	isCurrent := check.at.After(p.lastDeleteAt) && check.registrationID == server.RegistrationID && !lostEvents
 	return check, check.doubt == nil && isCurrent
 }
 
@@ -129,7 +129,7 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 	reportsComplete := caughtUp || seemsIdle
 
 	check := memoryCheck{
-		registrationID: server.Lease,
+		registrationID: server.RegistrationID,
 		at:             p.Now(),
 		missesReports:  !reportsComplete || count.err == errQueueOverflowed,
 	}
@@ -163,7 +163,7 @@ func (p *purger) judgeMemory(server directory.Server, status plan.Status, count 
 // reportsNeededUntil returns the time that a server's reports must cover. A model's chunks can be copied to it until
 // the last delete, unless its count shows that it has stored nothing since the purge began.
 func (p *purger) reportsNeededUntil(server directory.Server, count tenantCount) time.Time {
-	writes, known := p.initialWrites[server.Lease]
+	writes, known := p.initialWrites[server.RegistrationID]
 	storedNothing := known && count.all.Written == writes
 	if p.spec.Model == "" || storedNothing {
 		return p.began

@@ -96,7 +96,7 @@ func (p *purger) listAdapters(t *plan.Task, v *verification, server directory.Se
 	for {
 		ask := &plan.ListAdapters{Server: server}
 		t.Do(ask)
-		if ask.Err == nil || plan.FailureOf(ask.Err) == plan.Refused || p.Since(began) >= inspectionPatience {
+		if ask.Err == nil || plan.FailureOf(ask.Err) == plan.Rejected || p.Since(began) >= inspectionPatience {
 			v.adapters[server.ID] = ask
 			return nil
 		}
@@ -231,7 +231,8 @@ func (p *purger) coverPool(c *coverage, pool directory.Pool, servers []directory
 			missed = append(missed, server.ID)
 			continue
 		}
-		if !i.done || i.err != "" || i.server.Lease != server.Lease { // A new process may have another store.
+		// A new process may have another store.
+		if !i.done || i.err != "" || i.server.RegistrationID != server.RegistrationID {
 			missed = append(missed, server.ID)
 		}
 		if i.err != "" {
@@ -283,7 +284,7 @@ func (p *purger) coverAdapters(c *coverage, mounted map[string][]string) {
 		case ask == nil:
 			c.miss(server.ID, "")
 			continue
-		case plan.FailureOf(ask.Err) == plan.Refused && declared[server.ID]: // Older servers lack the route.
+		case plan.FailureOf(ask.Err) == plan.Rejected && declared[server.ID]: // Older servers lack the route.
 		case ask.Err != nil:
 			c.miss(server.ID, "cannot get its adapters: "+ask.Err.Error())
 		}

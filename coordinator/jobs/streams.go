@@ -39,8 +39,8 @@ func (r *Run) watchStreams(server string) *streams {
 // tracker returns the tracker of a server's current registration.
 func (s *streams) tracker(id string) *evidence.Tracker {
 	server, _ := s.run.Directory.Server(id)
-	if t := s.trackers[id]; t == nil || t.registrationID != server.Lease {
-		s.trackers[id] = &trackedStream{registrationID: server.Lease}
+	if t := s.trackers[id]; t == nil || t.registrationID != server.RegistrationID {
+		s.trackers[id] = &trackedStream{registrationID: server.RegistrationID}
 	}
 	return &s.trackers[id].Tracker
 }
@@ -120,7 +120,7 @@ func (s *streams) probeServer(t *plan.Task, server directory.Server, prompts []p
 	for _, prompt := range prompts {
 		began := s.run.Now()
 		switch result, err := s.run.prefetch(t, server, prompt, shortPrefetchTimeout); {
-		case plan.Refuses(err, ""): // The next prompt may be for another engine.
+		case plan.IsRejection(err, ""): // The next prompt may be for another engine.
 		case err != nil || result.Forgotten:
 			return probeFailed
 		case result.FoundKeys == 0:

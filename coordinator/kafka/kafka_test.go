@@ -342,12 +342,12 @@ func TestConsumer_Undecodable(t *testing.T) {
 	w.produce(oneKeyReport("a", 1), &kgo.Record{Topic: topicName})
 	c, stop := w.lead()
 	w.await("all records", func() bool { return c.Stats().Next[0] == 6 })
-	w.await("their counts", func() bool { return c.Stats().Counts == Counts{Applied: 1, Undecodable: 5} })
+	w.await("their counts", func() bool { return c.Stats().Counters == Counters{Applied: 1, Undecodable: 5} })
 	stop()
 	c, _ = w.lead()
 	w.produce(oneKeyReport("a", 2))
 	w.wantAppliedOnce(2, 2)
-	w.await("the count", func() bool { return c.Stats().Counts == Counts{Applied: 1} })
+	w.await("the count", func() bool { return c.Stats().Counters == Counters{Applied: 1} })
 }
 
 // A record that takes several log entries is applied completely, even if the leader changes after the first of them.
@@ -417,7 +417,7 @@ func TestConsumer_Refused(t *testing.T) {
 	})
 	w.produce(oneKeyReport("a", 1), oneKeyReport("rejected", 1), oneKeyReport("b", 1))
 	c, _ := w.lead()
-	w.await("all records", func() bool { return c.Stats().Counts == Counts{Applied: 2, Failed: 1} })
+	w.await("all records", func() bool { return c.Stats().Counters == Counters{Applied: 2, Failed: 1} })
 	if stats := c.Stats(); stats.Next[0] != 3 || w.dir.BatchStats().Applied != 2 {
 		t.Errorf("got %+v and %+v, want the offset 3 and 2 applied batches", stats, w.dir.BatchStats())
 	}
@@ -451,7 +451,7 @@ func TestConsumer_Transactions(t *testing.T) {
 		w.await("the end of the partition", func() bool { return c.AppliedUntil().After(ended) })
 	}
 	w.wantAppliedOnce(1, 1)
-	if got := c.Stats(); got.Counts != (Counts{Applied: 1}) || got.Unread[0] != 0 {
+	if got := c.Stats(); got.Counters != (Counters{Applied: 1}) || got.Unread[0] != 0 {
 		t.Errorf("got %+v, want one applied record and no lag", got)
 	}
 }

@@ -8,9 +8,9 @@
 // The response to a report lists the suspect servers, which have missed two heartbeats. Lookups rank suspect servers
 // last, long before the servers expire.
 //
-// Last-seen times belong to a registration ID (directory.Registration.Lease), so an expiry cannot remove a server that
-// has registered again. Time counts only while the leader is able to receive reports: a new leader restarts all
-// timeouts, and the clock stops while the leader's process is paused.
+// Last-seen times belong to a registration ID (directory.Registration.RegistrationID), so an expiry cannot remove a
+// server that has registered again. Time counts only while the leader is able to receive reports: a new leader restarts
+// all timeouts, and the clock stops while the leader's process is paused.
 //
 // Cache events also count as heartbeats, even for a server that never registered. The leader detects them from the
 // progress of the event streams in its own state. When the stream of an unregistered server stalls for the timeout,

@@ -101,15 +101,15 @@ func (l *lastSeenTable) check(
 	isRegistered := map[string]bool{} // by server ID
 	for _, server := range registered {
 		isRegistered[server.ID] = true
-		lastHeartbeat[server.Lease] = valueOr(l.lastHeartbeat, server.Lease, l.now)
-		if timedOut(max(lastHeartbeat[server.Lease], lastEvent[server.ID])) {
+		lastHeartbeat[server.RegistrationID] = valueOr(l.lastHeartbeat, server.RegistrationID, l.now)
+		if timedOut(max(lastHeartbeat[server.RegistrationID], lastEvent[server.ID])) {
 			expiredServers = append(expiredServers, server)
 		}
 	}
 
 	for _, stream := range streams {
 		stalled := !isRegistered[stream.Instance] && timedOut(lastEvent[stream.Instance])
-		if stalled && len(stalledStreams) < mpfsm.MaxSilent {
+		if stalled && len(stalledStreams) < mpfsm.MaxExpired {
 			stalledStreams = append(stalledStreams, stream)
 		}
 	}

@@ -124,7 +124,7 @@ func (n *node) Propose(_ context.Context, entry []byte) (cluster.Applied, error)
 	return cluster.Applied{}, nil
 }
 
-func (n *node) AskLeader(_ context.Context, path string, body []byte) ([]byte, error) {
+func (n *node) CallLeader(_ context.Context, path string, body []byte) ([]byte, error) {
 	n.mu.Lock()
 	paused, cut := n.paused, n.cut
 	n.mu.Unlock()
@@ -178,7 +178,7 @@ func (n *node) pause() (resume func()) {
 func (f *fleet) register(id string) uint64 {
 	registrationID := uint64(f.logLength()) + 1
 	f.commit(mpfsm.EncodeRegister(directory.Registration{ID: id, IP: "10.0.0.7", HTTPPort: 8080,
-		Lease: registrationID, At: 1}, 0))
+		RegistrationID: registrationID, At: 1}, 0))
 	return registrationID
 }
 

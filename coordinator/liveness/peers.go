@@ -47,7 +47,7 @@ func (t *Tracker) watchPeers(ctx context.Context, reported <-chan struct{}) {
 				result := t.probePeer(ctx, server)
 				t.peers.mu.Lock()
 				defer t.peers.mu.Unlock()
-				t.peers.roster.RecordProbe(server.Lease, result, time.Now())
+				t.peers.roster.RecordProbe(server.RegistrationID, result, time.Now())
 			})
 		}
 		// A refused connection is known at once, and waiting for the next tick would delay the withdrawal.
@@ -72,13 +72,13 @@ func (t *Tracker) observePeers(ctx context.Context) (probe []directory.Server) {
 		}
 		server := p2p.Server{
 			ID: s.ID, URL: s.P2PURL, LookupAddress: s.LookupAddress(),
-			RegistrationID: s.Lease, Again: s.Again, Unverified: s.Unverified(),
-			Departing:    departures.Stage(s.Lease) != departure.None,
+			RegistrationID: s.RegistrationID, Again: s.Again, Unverified: s.Unverified(),
+			Departing:    departures.Stage(s.RegistrationID) != departure.None,
 			RegisteredAt: now.Add(-time.Duration(max(clusterNow-s.At, 0)) * time.Microsecond),
 			Incarnation:  p2p.UnknownIncarnation,
 			Drained:      dir.Draining(s.ID) && dir.WithdrawnFromP2P(s.ID),
 		}
-		if process, _ := dir.Process(s.ID); process.RegistrationID == s.Lease && !s.Unverified() {
+		if process, _ := dir.Process(s.ID); process.RegistrationID == s.RegistrationID && !s.Unverified() {
 			server.Incarnation = process.Incarnation
 		}
 		servers = append(servers, server)
@@ -100,7 +100,7 @@ func (t *Tracker) observePeers(ctx context.Context) (probe []directory.Server) {
 		due[registrationID] = true
 	}
 	for i := range registered {
-		if due[registered[i].Lease] {
+		if due[registered[i].RegistrationID] {
 			probe = append(probe, registered[i])
 		}
 	}

@@ -42,12 +42,12 @@ func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []direct
 	expires := map[uint64]bool{} // by registration ID
 	overdue, _ := t.checkTimeouts(maxSilenceFactor * t.opts.Timeout)
 	for _, server := range overdue {
-		expires[server.Lease] = true
+		expires[server.RegistrationID] = true
 	}
-	candidates := slices.DeleteFunc(timedOut, func(s directory.Server) bool { return expires[s.Lease] })
+	candidates := slices.DeleteFunc(timedOut, func(s directory.Server) bool { return expires[s.RegistrationID] })
 	failed, kept := t.probe(ctx, candidates)
 	for _, server := range failed {
-		expires[server.Lease] = true
+		expires[server.RegistrationID] = true
 	}
 	if kept > 0 {
 		t.opts.Logger.Warn("MP servers have missed heartbeats, but stay registered while their HTTP ports respond",
@@ -56,7 +56,8 @@ func (t *Tracker) findExpired(ctx context.Context) ([]directory.Server, []direct
 	}
 
 	timedOut, stalledStreams = t.checkTimeouts(t.opts.Timeout) // Heartbeats may have arrived during the probes.
-	return slices.DeleteFunc(timedOut, func(s directory.Server) bool { return !expires[s.Lease] }), stalledStreams
+	expired := slices.DeleteFunc(timedOut, func(s directory.Server) bool { return !expires[s.RegistrationID] })
+	return expired, stalledStreams
 }
 
 // probe probes as many servers as fit into probeWindow. It returns those that failed, and how many responded.

@@ -63,7 +63,7 @@ func TestProbe_HeartbeatDuringAFailedProbeKeepsTheServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var f *fleet
 		f = newProbingFleet(t, func(ctx context.Context, server directory.Server) bool {
-			f.nodes[1].RecordHeartbeat(server.ID, server.Lease)
+			f.nodes[1].RecordHeartbeat(server.ID, server.RegistrationID)
 			return probeByName(ctx, server)
 		})
 		f.register("frozen")

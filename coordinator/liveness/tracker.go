@@ -121,7 +121,7 @@ func (t *Tracker) sendReport(ctx context.Context) {
 	var registrationIDs []uint64
 	for serverID, registrationID := range heartbeats {
 		server, registered := t.directory.Server(serverID)
-		if registered && server.Lease == registrationID {
+		if registered && server.RegistrationID == registrationID {
 			registrationIDs = append(registrationIDs, registrationID)
 		} else {
 			delete(heartbeats, serverID)

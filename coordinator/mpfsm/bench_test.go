@@ -91,7 +91,7 @@ func BenchmarkCapture(b *testing.B) {
 	p := Plane{&directory.Directory{}}
 	for i := range directory.MaxServers {
 		p.Directory.Register(directory.Registration{ID: fmt.Sprint(i), IP: "10.0.0.1", HTTPPort: 1,
-			Lease: uint64(i + 1)}, 256)
+			RegistrationID: uint64(i + 1)}, 256)
 		p.Directory.Apply(&directory.Batch{Holder: chunks.Holder{Instance: fmt.Sprint(i), Tier: chunks.L1,
 			Backend: "dram"}, Seq: 1, Type: directory.Config, Capacity: 1})
 	}

@@ -31,7 +31,7 @@ var update = flag.Bool("update", false, "write the golden files anew")
 
 var sampleServer = directory.Registration{
 	ID: "mp-node-1", IP: "10.0.0.7", HTTPPort: 8080, Metadata: map[string]string{"rack": "r7", "gpu": "h100"},
-	P2PURL: "tcp://10.0.0.7:7000", MQPort: 5555, Lease: 0x1122334455667788, At: 1_760_000_000_000_000,
+	P2PURL: "tcp://10.0.0.7:7000", MQPort: 5555, RegistrationID: 0x1122334455667788, At: 1_760_000_000_000_000,
 }
 
 // sample is an encoded log entry, and the value that it must decode to.
@@ -50,10 +50,10 @@ const sampleID = 0x1122334455667788
 // samples has one entry of each type that exists in version 1.
 var samples = []sample{
 	{"register", EncodeRegister(sampleServer, 256), &register{Registration: sampleServer, chunkSize: 256}},
-	{"deregister", EncodeDeregister("mp-node-1", sampleServer.Lease, 9),
-		&deregister{id: "mp-node-1", registrationID: sampleServer.Lease, at: 9}},
+	{"deregister", EncodeDeregister("mp-node-1", sampleServer.RegistrationID, 9),
+		&deregister{id: "mp-node-1", registrationID: sampleServer.RegistrationID, at: 9}},
 	{"expire", EncodeExpire([]uint64{1, sampleID}, sampleReporters, 9),
-		&expire{registrationIDs: []uint64{1, sampleID}, silent: sampleReporters, at: 9}},
+		&expire{registrationIDs: []uint64{1, sampleID}, expired: sampleReporters, at: 9}},
 	{"bind-chunk-size", EncodeBindChunkSize(256), &setChunkSize{size: 256}},
 	{"events", oldEvents(1, sampleBatches(), samplePosition),
 		&events{generation: 1, positions: []directory.Position{samplePosition}, batches: sampleDecoded()}},
@@ -238,7 +238,8 @@ func TestSection_Golden(t *testing.T) {
 	for _, name := range []string{"bind-chunk-size", "register", "quota", "default-quota", "pins"} {
 		r.apply(samples[slices.IndexFunc(samples, func(s sample) bool { return s.name == name })].entry)
 	}
-	r.apply(EncodeRegister(directory.Registration{ID: "mp-node-2", IP: "10.0.0.8", HTTPPort: 8080, Lease: 2, At: 1}, 0))
+	r.apply(EncodeRegister(directory.Registration{ID: "mp-node-2", IP: "10.0.0.8", HTTPPort: 8080, RegistrationID: 2,
+		At: 1}, 0))
 	batches := sampleBatches()[:2]
 	batches[1].Runs = nil
 	batches[1].Seq = 5 // a gap
@@ -366,7 +367,7 @@ func anyEntry(rnd *rand.Rand, reporters []directory.Reporter) []byte {
 		lease := directory.Lease{Until: int64(at/1e6) + int64(rnd.IntN(50)), Renew: oneOf[int64](rnd, 0, 30)}
 		return EncodeLease(rnd.Uint64(), []chunks.Key{anyKey(rnd)}, lease, oneOf[int64](rnd, directory.NoQuota, 3, 7))
 	case 8, 9, 10:
-		r := directory.Registration{ID: id, IP: "h", HTTPPort: 1, Lease: anyRegistrationID(rnd), At: at}
+		r := directory.Registration{ID: id, IP: "h", HTTPPort: 1, RegistrationID: anyRegistrationID(rnd), At: at}
 		if oneIn(rnd, 2) {
 			r.Metadata = map[string]string{"a": "b", "c": "d"}
 		}
@@ -565,7 +566,7 @@ func TestPlane_RejectsBatchesOfASourceBeyondThePositionLimit(t *testing.T) {
 	for _, c := range []struct {
 		source string
 		want   directory.Verdict
-	}{{"7", directory.Applied}, {"one more", directory.Refused}} {
+	}{{"7", directory.Applied}, {"one more", directory.Rejected}} {
 		r.apply(oldEvents(0, nil, positions...))
 		verdicts, err := DecodeVerdicts(
 			r.apply(oldEvents(0, batches, directory.Position{Source: c.source, Next: 2})))
@@ -575,7 +576,7 @@ func TestPlane_RejectsBatchesOfASourceBeyondThePositionLimit(t *testing.T) {
 			t.Errorf("source %s: got verdicts %v and error %v, want %v", c.source, verdicts, err, c.want)
 		}
 	}
-	if n := r.plane.Directory.BatchStats(); n.Applied != 2 || n.Refused != 2 {
+	if n := r.plane.Directory.BatchStats(); n.Applied != 2 || n.Rejected != 2 {
 		t.Errorf("got counts %+v, want 2 applied and 2 refused", n)
 	}
 }

@@ -138,7 +138,7 @@ func (e *events) apply(d *directory.Directory) fsm.PlaneResult {
 	out := make(fsm.PlaneResult, len(e.batches))
 	if !d.AdvancePositions(e.positions) { // Batches whose offset cannot be stored must not be applied.
 		d.RejectForPositions(e.batches, e.at)
-		return bytes.Repeat(fsm.PlaneResult{byte(directory.Refused)}, len(out))
+		return bytes.Repeat(fsm.PlaneResult{byte(directory.Rejected)}, len(out))
 	}
 	d.Chunks().SetMinute(e.at / 60)
 	defer d.Chunks().SetMinute(0)

@@ -12,7 +12,8 @@ import (
 
 // registerAt returns an entry that registers mp-node-1 with a registration ID, at a time.
 func registerAt(lease uint64, at registry.Micros) []byte {
-	return EncodeRegister(directory.Registration{ID: "mp-node-1", IP: fmt.Sprint("h", lease), Lease: lease, At: at}, 0)
+	return EncodeRegister(directory.Registration{ID: "mp-node-1", IP: fmt.Sprint("h", lease), RegistrationID: lease,
+		At: at}, 0)
 }
 
 // An attempt with an unknown outcome can reach the log after its retry, and after newer writes.
@@ -105,9 +106,9 @@ func TestGuard_RegistrationsStayOrderedDespiteClockSkew(t *testing.T) {
 	register := func(lease uint64, at registry.Micros, want directory.RegisterResult) {
 		t.Helper()
 		got, err := DecodeRegistered(r.apply(WithIdempotencyKey(lease, registerAt(lease, at))))
-		if s, _ := d.Server("mp-node-1"); err != nil || got != want || (s.Lease == lease) == want.Late {
+		if s, _ := d.Server("mp-node-1"); err != nil || got != want || (s.RegistrationID == lease) == want.Late {
 			t.Errorf("registration %d: got %+v, error %v and current registration %d, want %+v", lease, got, err,
-				s.Lease, want)
+				s.RegistrationID, want)
 		}
 	}
 	register(1, 5*hour, directory.RegisterResult{})

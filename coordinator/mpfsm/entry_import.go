@@ -14,7 +14,7 @@ type checkpointImport struct{ directory.CheckpointImport }
 // EncodeCheckpointImport returns the entry for one step of a checkpoint import. The entry must not exceed
 // fsm.MaxEntry. Use EventsSize and CursorSize to estimate its size.
 func EncodeCheckpointImport(w directory.CheckpointImport) []byte {
-	return encode(TypeWarm, oldestVersionFor(w.Batches...), &checkpointImport{w})
+	return encode(TypeCheckpointImport, oldestVersionFor(w.Batches...), &checkpointImport{w})
 }
 
 // CursorSize returns an upper bound for the encoded size of an event stream's cursor, in bytes.

@@ -19,7 +19,7 @@ func sampleMove(id string, from, to int) directory.Job {
 		Move: directory.MoveSpec{
 			Target: sampleProcess(to), TimeoutSeconds: 600, ChunkSize: 2, TokenCount: 4,
 			Prompt: directory.MovePrompt{
-				Space: chunks.Space{Model: "m", Salt: "tenant-a"}, WorldSize: 1, KVRanks: []int64{0x01000100},
+				Namespace: chunks.Namespace{Model: "m", Salt: "tenant-a"}, WorldSize: 1, KVRanks: []int64{0x01000100},
 				HashBytes: 8, Tokens: []uint32{1, 300}, Hashes: []byte("hash-001"),
 			},
 		},
@@ -93,7 +93,7 @@ func TestJobEntries_WithAnAccountNeedVersion7(t *testing.T) {
 func jobReplica() *replica {
 	r := newReplica()
 	for n := 1; n <= 4; n++ {
-		r.apply(EncodeRegister(directory.Registration{ID: fmt.Sprint("mp-", n), Lease: uint64(n)}, 2))
+		r.apply(EncodeRegister(directory.Registration{ID: fmt.Sprint("mp-", n), RegistrationID: uint64(n)}, 2))
 	}
 	return r
 }

@@ -157,10 +157,10 @@ func sessionRequest(d *directory.Directory, session, numChunks int) directory.Pi
 	for i := range numChunks {
 		binary.LittleEndian.PutUint64(hashes[32*i:], uint64(session)<<32|uint64(i))
 	}
-	space := chunks.Space{Model: "m", Salt: fmt.Sprint(session % 100)}
+	space := chunks.Namespace{Model: "m", Salt: fmt.Sprint(session % 100)}
 	r := directory.PinRequest{
 		Request: rand.Uint64(), Revision: d.PinRevision(), Level5: true, ID: fmt.Sprint("session-", session),
-		Scope:  directory.PinScope{Space: space, World: sessionWorld},
+		Scope:  directory.PinScope{Namespace: space, World: sessionWorld},
 		Prompt: directory.DigestPrompt([]int64{int64(session), int64(numChunks)}), ChunkSize: 256, Width: 32,
 		Until: pinEpoch + 600, LeaseShare: 0.5,
 	}

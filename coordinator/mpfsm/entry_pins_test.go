@@ -24,7 +24,7 @@ const (
 	pinEpoch      = 1_760_000_000 // Unix seconds
 )
 
-var testScope = directory.PinScope{Space: chunks.Space{Model: "m", Salt: "t"}, World: 2}
+var testScope = directory.PinScope{Namespace: chunks.Namespace{Model: "m", Salt: "t"}, World: 2}
 
 // pinFixture is a state machine with helpers that build pin entries as the API does.
 type pinFixture struct {

@@ -74,7 +74,7 @@ func TestPurgeVerification_MatchesGoldenFiles(t *testing.T) {
 func TestPurge_ChangesOnlyWhatItSelects(t *testing.T) {
 	d := &directory.Directory{}
 	for n := 1; n <= 2; n++ {
-		d.Register(directory.Registration{ID: fmt.Sprint("mp-", n), Lease: uint64(n)}, 2)
+		d.Register(directory.Registration{ID: fmt.Sprint("mp-", n), RegistrationID: uint64(n)}, 2)
 	}
 	otherModel := sampleMove("other model", 1, 2)
 	otherModel.Move.Prompt.Model = "n"

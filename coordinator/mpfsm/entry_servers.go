@@ -12,7 +12,7 @@ import (
 
 // Limits of one entry from EncodeExpire.
 const (
-	MaxSilent = 256 // unregistered servers that stopped sending events
+	MaxExpired = 256 // unregistered servers that stopped sending events
 )
 
 // register is the entry that adds an MP server or replaces its registration.
@@ -55,7 +55,7 @@ func registrationFields(f *codec.Fields, r *directory.Registration) {
 	f.Name("p2p url", &r.P2PURL)
 	f.Int(&r.MQPort)
 	metadataFields(f, &r.Metadata)
-	f.Fixed(&r.Lease)
+	f.Fixed(&r.RegistrationID)
 	codec.Ints(f, &r.At)
 }
 
@@ -110,20 +110,20 @@ func (e *deregister) apply(d *directory.Directory) fsm.PlaneResult {
 // expire is the entry with which the leader removes servers that have timed out.
 type expire struct {
 	registrationIDs []uint64
-	silent          []directory.Reporter
+	expired         []directory.Reporter
 	at              registry.Micros
 }
 
-// EncodeExpire returns the entry that expires up to MaxExpired registrations, and marks up to MaxSilent
+// EncodeExpire returns the entry that expires up to MaxExpired registrations, and marks up to MaxExpired
 // unregistered servers as silent because they stopped sending events. The entry also ends pin leases and removes
 // absent servers whose time has run out by the time at.
 func EncodeExpire(registrationIDs []uint64, silent []directory.Reporter, at registry.Micros) []byte {
-	return encode(TypeExpire, version1, &expire{registrationIDs: registrationIDs, silent: silent, at: at})
+	return encode(TypeExpire, version1, &expire{registrationIDs: registrationIDs, expired: silent, at: at})
 }
 
 func (e *expire) fields(f *codec.Fields) {
 	codec.List(f, "leases", 8, &e.registrationIDs, f.Fixed)
-	codec.List(f, "speakers", 4, &e.silent, func(s *directory.Reporter) {
+	codec.List(f, "speakers", 4, &e.expired, func(s *directory.Reporter) {
 		f.Name("server", &s.Instance)
 		f.Int(&s.Incarnation, &s.Next.Seq, &s.Next.Part)
 	})
@@ -131,7 +131,7 @@ func (e *expire) fields(f *codec.Fields) {
 }
 
 func (e *expire) apply(d *directory.Directory) fsm.PlaneResult {
-	d.Expire(e.registrationIDs, e.silent, e.at)
+	d.Expire(e.registrationIDs, e.expired, e.at)
 	return nil
 }
 

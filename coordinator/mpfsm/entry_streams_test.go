@@ -11,7 +11,7 @@ import (
 
 func TestStreamEntries_MatchGoldenFiles(t *testing.T) {
 	stream := directory.StreamRef{
-		Instance: "mp-node-1", RegistrationID: sampleServer.Lease, Incarnation: 1_760_000_000,
+		Instance: "mp-node-1", RegistrationID: sampleServer.RegistrationID, Incarnation: 1_760_000_000,
 		Next: directory.StreamPosition{Seq: 8},
 	}
 	families := []chunks.Family{sampleFamily}

@@ -209,7 +209,7 @@ func (*register) removal() bool                   { return false }
 func (r *register) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
 	out := r.apply(d)
 	server, known := d.Server(r.ID)
-	return out, known && server.Lease == r.Lease
+	return out, known && server.RegistrationID == r.RegistrationID
 }
 
 func (r *register) supersededResult(d *directory.Directory) fsm.PlaneResult {

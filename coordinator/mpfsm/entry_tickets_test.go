@@ -140,16 +140,17 @@ func TestTicket_UnrelatedAndRejectedWritesSupersedeNothing(t *testing.T) {
 	for _, newer := range [][]byte{
 		EncodeQuota("other", 1), EncodeDefaultQuota(1),
 		EncodeChangeChunkSize(128, false), EncodeChangeChunkSize(256, false),
-		EncodeRegister(directory.Registration{ID: "mp-node-1", Lease: 3}, 64), EncodeDeregister("mp-node-1", 99, 30),
+		EncodeRegister(directory.Registration{ID: "mp-node-1", RegistrationID: 3}, 64),
+		EncodeDeregister("mp-node-1", 99, 30),
 	} {
 		r.finish(t, r.begin(t, newer))
 	}
 	for _, entry := range older {
 		r.finish(t, entry)
 	}
-	if s, _ := d.Server("mp-node-1"); d.EffectiveQuota("") != 7 || d.ChunkSize() != 512 || s.Lease != 2 {
+	if s, _ := d.Server("mp-node-1"); d.EffectiveQuota("") != 7 || d.ChunkSize() != 512 || s.RegistrationID != 2 {
 		t.Errorf("got quota %d, chunk size %d, registration %d, want 7, 512, 2",
-			d.EffectiveQuota(""), d.ChunkSize(), s.Lease)
+			d.EffectiveQuota(""), d.ChunkSize(), s.RegistrationID)
 	}
 }
 

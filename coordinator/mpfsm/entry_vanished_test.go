@@ -10,7 +10,7 @@ import (
 )
 
 var sampleVanished = vanished.Change{
-	Add:    []vanished.Timeout{{RegistrationID: sampleServer.Lease, LastSeen: 1_760_000_100e6}},
+	Add:    []vanished.Timeout{{RegistrationID: sampleServer.RegistrationID, LastSeen: 1_760_000_100e6}},
 	Remove: []uint64{7},
 	At:     1_760_000_140e6,
 }
@@ -40,8 +40,9 @@ func TestVanished_Golden(t *testing.T) {
 		t.Fatalf("loading the snapshot: got digest %v (error %v), want %v", digest, err, state.Digest())
 	}
 	install()
-	want := []vanished.Server{{ID: sampleServer.ID, Address: "10.0.0.7:8080", RegistrationID: sampleServer.Lease,
-		RegisteredAt: sampleServer.At, LastSeen: 1_760_000_100e6}}
+	want := []vanished.Server{{ID: sampleServer.ID, Address: "10.0.0.7:8080",
+		RegistrationID: sampleServer.RegistrationID,
+		RegisteredAt:   sampleServer.At, LastSeen: 1_760_000_100e6}}
 	if got := restored.Vanished(); !slices.Equal(got, want) {
 		t.Errorf("got records %+v, want %+v", got, want)
 	}
@@ -49,9 +50,9 @@ func TestVanished_Golden(t *testing.T) {
 
 func TestVanished_RecordEnds(t *testing.T) {
 	again := sampleServer
-	again.Lease++
+	again.RegistrationID++
 	vanish := EncodeVanished(sampleVanished)
-	remove := EncodeVanished(vanished.Change{Remove: []uint64{sampleServer.Lease}})
+	remove := EncodeVanished(vanished.Change{Remove: []uint64{sampleServer.RegistrationID}})
 	for name, tt := range map[string]struct {
 		entries              [][]byte
 		recorded, registered bool

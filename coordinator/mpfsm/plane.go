@@ -15,33 +15,33 @@ const Number = 1
 
 // The plane's entry types. fsm/FORMATS.md specifies the body of each.
 const (
-	TypeRegister      = fsm.TypePlane + 0
-	TypeDeregister    = fsm.TypePlane + 1
-	TypeExpire        = fsm.TypePlane + 2
-	TypeBindChunkSize = fsm.TypePlane + 3
-	TypeEvents        = fsm.TypePlane + 4
-	TypeQuota         = fsm.TypePlane + 5
-	TypeDefaultQuota  = fsm.TypePlane + 6
-	TypePins          = fsm.TypePlane + 7
-	TypeWarm          = fsm.TypePlane + 8
-	TypeLost          = fsm.TypePlane + 9
-	TypeRepair        = fsm.TypePlane + 10
-	TypeForget        = fsm.TypePlane + 11
-	TypeLease         = fsm.TypePlane + 12
-	TypeCopying       = fsm.TypePlane + 13
-	TypeGuarded       = fsm.TypePlane + 14
-	TypeCreateJob     = fsm.TypePlane + 15
-	TypePin           = fsm.TypePlane + 16
-	TypePinRelease    = fsm.TypePlane + 17
-	TypePinUpload     = fsm.TypePlane + 18
-	TypeIssueTicket   = fsm.TypePlane + 19
-	TypeTicketed      = fsm.TypePlane + 20
-	TypeJobPrompt     = fsm.TypePlane + 22
-	TypeUpdateJob     = fsm.TypePlane + 23
-	TypeControlJob    = fsm.TypePlane + 24
-	TypeL1Repair      = fsm.TypePlane + 25
-	TypeAdoption      = fsm.TypePlane + 26
-	typePurgeStep     = fsm.TypePlane + 30
+	TypeRegister         = fsm.TypePlane + 0
+	TypeDeregister       = fsm.TypePlane + 1
+	TypeExpire           = fsm.TypePlane + 2
+	TypeBindChunkSize    = fsm.TypePlane + 3
+	TypeEvents           = fsm.TypePlane + 4
+	TypeQuota            = fsm.TypePlane + 5
+	TypeDefaultQuota     = fsm.TypePlane + 6
+	TypePins             = fsm.TypePlane + 7
+	TypeCheckpointImport = fsm.TypePlane + 8
+	TypeLost             = fsm.TypePlane + 9
+	TypeRepair           = fsm.TypePlane + 10
+	TypeForget           = fsm.TypePlane + 11
+	TypeLease            = fsm.TypePlane + 12
+	TypeCopying          = fsm.TypePlane + 13
+	TypeGuarded          = fsm.TypePlane + 14
+	TypeCreateJob        = fsm.TypePlane + 15
+	TypePin              = fsm.TypePlane + 16
+	TypePinRelease       = fsm.TypePlane + 17
+	TypePinUpload        = fsm.TypePlane + 18
+	TypeIssueTicket      = fsm.TypePlane + 19
+	TypeTicketed         = fsm.TypePlane + 20
+	TypeJobPrompt        = fsm.TypePlane + 22
+	TypeUpdateJob        = fsm.TypePlane + 23
+	TypeControlJob       = fsm.TypePlane + 24
+	TypeL1Repair         = fsm.TypePlane + 25
+	TypeAdoption         = fsm.TypePlane + 26
+	typePurgeStep        = fsm.TypePlane + 30
 )
 
 const (
@@ -76,36 +76,36 @@ var entryTypes = map[fsm.Type]struct {
 	newest uint8        // the newest version that this build can decode
 	empty  func() entry // returns a value to decode into
 }{
-	TypeRegister:      {version1, func() entry { return new(register) }},
-	TypeDeregister:    {version1, func() entry { return new(deregister) }},
-	TypeExpire:        {version1, func() entry { return new(expire) }},
-	TypeBindChunkSize: {version2, func() entry { return new(setChunkSize) }},
-	TypeEvents:        {version7, func() entry { return new(events) }},
-	TypeQuota:         {version1, func() entry { return new(quota) }},
-	TypeDefaultQuota:  {version1, func() entry { return new(defaultQuota) }},
-	TypePins:          {version2, func() entry { return new(changeKeyPins) }},
-	TypeWarm:          {version2, func() entry { return new(checkpointImport) }},
-	TypeLost:          {version2, func() entry { return new(removeLostKeys) }},
-	TypeRepair:        {version5, func() entry { return new(repair) }},
-	TypeForget:        {version1, func() entry { return new(forget) }},
-	TypeLease:         {version2, func() entry { return new(leaseKeys) }},
-	TypeCopying:       {version2, func() entry { return new(setCopyMark) }},
-	TypeGuarded:       {version2, func() entry { return new(guarded) }},
-	TypeCreateJob:     {version7, func() entry { return new(createJob) }},
-	TypeJobPrompt:     {version3, func() entry { return new(jobPrompt) }},
-	TypeUpdateJob:     {version7, func() entry { return new(updateJob) }},
-	TypeControlJob:    {version3, func() entry { return new(controlJob) }},
-	TypePin:           {version6, func() entry { return new(pinRequest) }},
-	TypePinRelease:    {version6, func() entry { return new(releaseRequest) }},
-	TypePinUpload:     {version3, func() entry { return new(pinUpload) }},
-	TypeIssueTicket:   {version3, func() entry { return new(issueTicket) }},
-	TypeTicketed:      {version3, func() entry { return new(ticketed) }},
-	TypeL1Repair:      {version3, func() entry { return new(l1Repair) }},
-	typeDisks:         {version5, func() entry { return new(changeDisks) }},
-	typeLayout:        {version7, func() entry { return new(updateLayout) }},
-	TypeAdoption:      {version3, func() entry { return new(adoption) }},
-	typePurgeStep:     {version5, func() entry { return new(purgeStep) }},
-	typeVanished:      {version6, func() entry { return new(changeVanished) }},
+	TypeRegister:         {version1, func() entry { return new(register) }},
+	TypeDeregister:       {version1, func() entry { return new(deregister) }},
+	TypeExpire:           {version1, func() entry { return new(expire) }},
+	TypeBindChunkSize:    {version2, func() entry { return new(setChunkSize) }},
+	TypeEvents:           {version7, func() entry { return new(events) }},
+	TypeQuota:            {version1, func() entry { return new(quota) }},
+	TypeDefaultQuota:     {version1, func() entry { return new(defaultQuota) }},
+	TypePins:             {version2, func() entry { return new(changeKeyPins) }},
+	TypeCheckpointImport: {version2, func() entry { return new(checkpointImport) }},
+	TypeLost:             {version2, func() entry { return new(removeLostKeys) }},
+	TypeRepair:           {version5, func() entry { return new(repair) }},
+	TypeForget:           {version1, func() entry { return new(forget) }},
+	TypeLease:            {version2, func() entry { return new(leaseKeys) }},
+	TypeCopying:          {version2, func() entry { return new(setCopyMark) }},
+	TypeGuarded:          {version2, func() entry { return new(guarded) }},
+	TypeCreateJob:        {version7, func() entry { return new(createJob) }},
+	TypeJobPrompt:        {version3, func() entry { return new(jobPrompt) }},
+	TypeUpdateJob:        {version7, func() entry { return new(updateJob) }},
+	TypeControlJob:       {version3, func() entry { return new(controlJob) }},
+	TypePin:              {version6, func() entry { return new(pinRequest) }},
+	TypePinRelease:       {version6, func() entry { return new(releaseRequest) }},
+	TypePinUpload:        {version3, func() entry { return new(pinUpload) }},
+	TypeIssueTicket:      {version3, func() entry { return new(issueTicket) }},
+	TypeTicketed:         {version3, func() entry { return new(ticketed) }},
+	TypeL1Repair:         {version3, func() entry { return new(l1Repair) }},
+	typeDisks:            {version5, func() entry { return new(changeDisks) }},
+	typeLayout:           {version7, func() entry { return new(updateLayout) }},
+	TypeAdoption:         {version3, func() entry { return new(adoption) }},
+	typePurgeStep:        {version5, func() entry { return new(purgeStep) }},
+	typeVanished:         {version6, func() entry { return new(changeVanished) }},
 }
 
 // encode returns the complete log entry for a body, in the given version of its type.

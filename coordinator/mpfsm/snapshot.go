@@ -143,7 +143,7 @@ func (s *captured) Parts() iter.Seq[[]byte] {
 		}
 		w := s.fullState()
 		emit(blockFleet, version1, func(f *codec.Fields) { fleetFields(f, w) })
-		emit(blockUnappliedCounts, version1, func(f *codec.Fields) { unappliedCountsFields(f, &w.Counts) })
+		emit(blockUnappliedCounts, version1, func(f *codec.Fields) { unappliedCountsFields(f, &w.Stats) })
 		for items := range slices.Chunk(w.Pins, perBlock) {
 			emit(blockPins, pinsVersion(items), func(f *codec.Fields) { keyPinsFields(f, &items) })
 		}

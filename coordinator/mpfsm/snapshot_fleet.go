@@ -13,7 +13,7 @@ import (
 func fleetFields(f *codec.Fields, w *directory.FullState) {
 	f.Count("chunk size", &w.ChunkSize)
 	f.Uint(&w.Changes.Registered, &w.Changes.Again, &w.Changes.Deregistered, &w.Changes.Expired)
-	f.Uint(&w.Counts.Applied, &w.Counts.Missing, &w.Counts.Dropped)
+	f.Uint(&w.Stats.Applied, &w.Stats.Missing, &w.Stats.Dropped)
 	codec.List(f, "servers", 16, &w.Servers, func(s *directory.Server) {
 		registrationFields(f, &s.Registration)
 		f.Bool(&s.Again)
@@ -34,8 +34,8 @@ func fleetFields(f *codec.Fields, w *directory.FullState) {
 		f.Int(&l.Batches, &l.Events)
 		f.Flags(&l.Certain, &l.Unlistable)
 	})
-	h := &w.Healing
-	l := &w.Healing.Listing
+	h := &w.Repair
+	l := &w.Repair.Listing
 	f.Uint(&h.Losses, &h.Repairs, &h.Added, &h.Removed, &l.Term, &l.Number, &l.Seen)
 	poolFields(f, &l.Pool)
 	f.Int(&l.Changed)
@@ -49,7 +49,7 @@ func fleetFields(f *codec.Fields, w *directory.FullState) {
 func cursorFields(f *codec.Fields, c *directory.Cursor) {
 	f.Name("server", &c.Instance)
 	f.Int(&c.Incarnation)
-	f.Flags(&c.Gap, &c.Left, &c.Silent, &c.Renewed)
+	f.Flags(&c.Gap, &c.Deregistered, &c.Absent, &c.Renewed)
 	streamPositionFields(f, &c.Next)
 	f.Int(&c.Missing, &c.Dropped, &c.Reported)
 	codec.Ints(f, &c.Sent, &c.GapSince, &c.Since)
@@ -77,7 +77,7 @@ func streamPositionFields(f *codec.Fields, p *directory.StreamPosition) {
 
 // unappliedCountsFields encodes or decodes the counts of batches that were not applied. The digest does not cover them.
 func unappliedCountsFields(f *codec.Fields, n *directory.BatchStats) {
-	f.Uint(&n.Duplicate, &n.Late, &n.Stale, &n.Refused)
+	f.Uint(&n.Duplicate, &n.Late, &n.Stale, &n.Rejected)
 }
 
 // keyPinsFields encodes or decodes pins and leases of individual keys. Pin objects are in snapshot_pins.go.

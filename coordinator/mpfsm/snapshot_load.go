@@ -104,7 +104,7 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 	case blockFleet:
 		fleetFields(f, &l.whole)
 	case blockUnappliedCounts:
-		unappliedCountsFields(f, &l.whole.Counts)
+		unappliedCountsFields(f, &l.whole.Stats)
 	case blockPins:
 		keyPinsFields(f, &l.whole.Pins)
 	case blockPreviousTokens:

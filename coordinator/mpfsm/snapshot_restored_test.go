@@ -22,8 +22,8 @@ func replicaAtLevel(level int) *replica {
 // restoredReplica returns a replica that was restored with the MP servers a and b, and one worker.
 func restoredReplica(level int) *replica {
 	r := replicaAtLevel(level)
-	r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, Lease: 1}, 0))
-	r.apply(EncodeRegister(directory.Registration{ID: "b", IP: "b", HTTPPort: 1, Lease: 2}, 0))
+	r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, RegistrationID: 1}, 0))
+	r.apply(EncodeRegister(directory.Registration{ID: "b", IP: "b", HTTPPort: 1, RegistrationID: 2}, 0))
 	batch := fsm.NewBatch(registry.SessionID{1})
 	batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "engine"}, IP: "e", Port: 1, At: 1})
 	r.apply(batch.Encode(1, 1))
@@ -59,7 +59,7 @@ func TestRestore_MarksSurviveSnapshotsUntilEachServerRegisters(t *testing.T) {
 		}
 	}
 	check("after the restore", true, true)
-	r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "moved", HTTPPort: 1, Lease: 3}, 0))
+	r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "moved", HTTPPort: 1, RegistrationID: 3}, 0))
 	check("after a has registered", false, false)
 	r = restartFromSnapshot(t, r)
 	check("after another snapshot", false, false)
@@ -83,7 +83,7 @@ func TestRestore_DropsDrainMarks(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		r := replicaAtLevel(level)
 		d := r.plane.Directory
-		r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, Lease: 1}, 0))
+		r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, RegistrationID: 1}, 0))
 		r.apply(EncodeCopyMark("a", 1, "", directory.CopyMark{Event: "drain", Drain: true, Ended: true}))
 		if !d.Draining("a") {
 			t.Fatalf("level %d: got no drain before the restore, want one", level)
@@ -92,7 +92,7 @@ func TestRestore_DropsDrainMarks(t *testing.T) {
 		if d.Draining("a") {
 			t.Errorf("level %d: got a drain after the restore, want none", level)
 		}
-		r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, Lease: 2}, 0))
+		r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, RegistrationID: 2}, 0))
 		if d.Draining("a") {
 			t.Errorf("level %d: got a drain after the registration, want none", level)
 		}

@@ -181,7 +181,7 @@ func (o *Outbox) recordOutcome(parts []*part, verdicts []directory.Verdict, appl
 				o.logLimit.Log(o.opts.Logger.Error, "lost", "cache events lost",
 					"instance", p.Instance, "seq", p.Seq, "error", err)
 			}
-		case verdict == directory.Refused:
+		case verdict == directory.Rejected:
 			o.logLimit.Log(o.opts.Logger.Error, "refused",
 				"cache events dropped: a limit of the replicated state was reached", "instance", p.Instance,
 				"seq", p.Seq, "limit", o.directory.ExceededLimit(p.Instance))
@@ -203,8 +203,8 @@ func (o *Outbox) recordOutcome(parts []*part, verdicts []directory.Verdict, appl
 // none yet.
 func (p *part) mergeVerdict(ofBatch, ofPart directory.Verdict) directory.Verdict {
 	switch {
-	case ofBatch == directory.Refused || ofPart == directory.Refused:
-		return directory.Refused // A batch is rejected if any part is.
+	case ofBatch == directory.Rejected || ofPart == directory.Rejected:
+		return directory.Rejected // A batch is rejected if any part is.
 	case p.More:
 		return ofBatch // Another part of the batch follows and decides.
 	case ofBatch == 0 || ofPart == directory.Applied:

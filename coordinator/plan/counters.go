@@ -8,7 +8,7 @@ type ReadCounters struct {
 	Salt   string // selects L1Counters.Tenant
 
 	Counters L1Counters
-	Err      error // an *Error, which is Refused if the server exports no counters
+	Err      error // an *Error, which is Rejected if the server exports no counters
 }
 
 // L1Counters are the totals of one server process. They do not depend on the delivery of its reports.

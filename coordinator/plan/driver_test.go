@@ -77,7 +77,7 @@ func TestDriver_DeliversEventsBeforeBarrier(t *testing.T) {
 		},
 		Perform: func(_ context.Context, _ Action, step func(Observation) bool) {
 			for _, hash := range []string{"watched", "other", "watched"} {
-				observer.Deleted("a", chunks.Space{}, []byte(hash))
+				observer.Deleted("a", chunks.Namespace{}, []byte(hash))
 			}
 			step(Barrier{Delete: del})
 		},

@@ -11,12 +11,12 @@ type Failure uint8
 const (
 	// Unreachable means that the request was not sent.
 	Unreachable Failure = iota + 1
-	// NoAnswer means that no response arrived. The server may have executed the request, or may still do so.
-	NoAnswer
-	// Refused means that the server responded that it did not execute the request, or only part of it.
-	Refused
-	// BadAnswer means that the response was invalid.
-	BadAnswer
+	// NoResponse means that no response arrived. The server may have executed the request, or may still do so.
+	NoResponse
+	// Rejected means that the server responded that it did not execute the request, or only part of it.
+	Rejected
+	// BadResponse means that the response was invalid.
+	BadResponse
 )
 
 // Error is a failed request to an MP server.
@@ -46,7 +46,7 @@ func FailureOf(err error) Failure {
 	return 0
 }
 
-// Refuses reports whether err is a server's rejection of a request, and its message contains substring.
-func Refuses(err error, substring string) bool {
-	return FailureOf(err) == Refused && strings.Contains(err.Error(), substring)
+// IsRejection reports whether err is a server's rejection of a request, and its message contains substring.
+func IsRejection(err error, substring string) bool {
+	return FailureOf(err) == Rejected && strings.Contains(err.Error(), substring)
 }

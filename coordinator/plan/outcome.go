@@ -7,9 +7,9 @@ func Cause(f Failure) string {
 	switch f {
 	case Unreachable:
 		return "unreachable"
-	case NoAnswer:
+	case NoResponse:
 		return "timeout"
-	case Refused:
+	case Rejected:
 		return "worker_error"
 	}
 	return "bad_answer"
@@ -22,7 +22,7 @@ func Outcome(err error, affected int64) (registry.EventState, string) {
 		return registry.EventPartial, "partial"
 	case affected > 0:
 		return registry.EventPartial, Cause(failure)
-	case failure == NoAnswer:
+	case failure == NoResponse:
 		return registry.EventTimedOut, Cause(failure)
 	default:
 		return registry.EventFailed, Cause(failure)

@@ -15,8 +15,8 @@ import (
 // Chunk names a chunk with all of its ranks and object groups. The hash alone is not enough, because models and
 // tenants that share a prompt have the same hashes.
 type Chunk struct {
-	Space chunks.Space
-	Hash  string // raw bytes
+	Namespace chunks.Namespace
+	Hash      string // raw bytes
 }
 
 // Copy identifies one server's L1 copy of a chunk.
@@ -115,22 +115,22 @@ func (c *Collector) Observes(server string) bool {
 }
 
 // Deleted implements directory.DeleteObserver.
-func (c *Collector) Deleted(server string, space chunks.Space, hash []byte) {
+func (c *Collector) Deleted(server string, space chunks.Namespace, hash []byte) {
 	c.record(&c.events.Deleted, c.deleted, server, space, hash)
 }
 
 // Repaired implements directory.RepairObserver.
-func (c *Collector) Repaired(server string, space chunks.Space, hash []byte) {
+func (c *Collector) Repaired(server string, space chunks.Namespace, hash []byte) {
 	c.record(&c.events.Repaired, c.repaired, server, space, hash)
 }
 
-func (c *Collector) record(list *[]Copy, listed map[Copy]bool, server string, space chunks.Space, hash []byte) {
-	if !c.watch.Chunks[Chunk{Space: space, Hash: string(hash)}] {
+func (c *Collector) record(list *[]Copy, listed map[Copy]bool, server string, space chunks.Namespace, hash []byte) {
+	if !c.watch.Chunks[Chunk{Namespace: space, Hash: string(hash)}] {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if held := (Copy{Server: server, Chunk: Chunk{Space: space, Hash: string(hash)}}); !listed[held] {
+	if held := (Copy{Server: server, Chunk: Chunk{Namespace: space, Hash: string(hash)}}); !listed[held] {
 		listed[held] = true
 		*list = append(*list, held)
 	}
@@ -143,7 +143,7 @@ func (c *Collector) BatchApplied(b *directory.Batch, stream directory.StreamStat
 	}
 	if c.watch.L2Deletes && b.Type == directory.Delete && b.Tier == chunks.L2 {
 		for key := range chunks.Keys(b.Families, b.Runs) {
-			c.Deleted(b.Instance, key.Space(), key.Hash)
+			c.Deleted(b.Instance, key.Namespace(), key.Hash)
 		}
 	}
 	if !c.watch.Accesses {
@@ -158,7 +158,7 @@ func (c *Collector) BatchApplied(b *directory.Batch, stream directory.StreamStat
 	for _, run := range b.Runs {
 		family := &b.Families[run.Family]
 		for hash := range slices.Chunk(run.Hashes, family.Width) {
-			if !c.watch.Chunks[Chunk{Space: family.Space(), Hash: string(hash)}] {
+			if !c.watch.Chunks[Chunk{Namespace: family.Namespace(), Hash: string(hash)}] {
 				continue
 			}
 			for _, key := range AppendKeys(nil, *family, bytes.Clone(hash), run.Ranks) {

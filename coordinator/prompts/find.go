@@ -21,14 +21,14 @@ func (f *Finder) Find(ids []uint32, selector Selector, engines []routers.EngineP
 	s.hash(h, ids[:end])
 
 	if end < len(ids) {
-		isCached := f.cachedIn(selector.Space)
+		isCached := f.cachedIn(selector.Namespace)
 		for end < len(ids) && isCached(s.lastHash()) {
 			batch := ids[end:min(end+batchTokens, len(ids))]
 			s.Hashes = h.HashesAfter(s.Hashes, s.lastHash(), batch)
 			end += len(batch)
 		}
 	}
-	f.Learn(selector.Space, ids[:end], s)
+	f.Learn(selector.Namespace, ids[:end], s)
 	f.Match(selector, engines, s)
 	return nil
 }

@@ -33,7 +33,8 @@ func TestFind_AgreesWithHashingTheWholePrompt(t *testing.T) {
 		}
 		var wantEngines []routers.EnginePrefix
 		for i, id := range []string{"a", "b"} {
-			d.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: int64(i + 1), Lease: uint64(i + 1)},
+			d.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: int64(i + 1),
+				RegistrationID: uint64(i + 1)},
 				chunkSize)
 
 			// The server holds the chunks from first up to end. In half of the cases, those begin the prompt.
@@ -52,7 +53,7 @@ func TestFind_AgreesWithHashingTheWholePrompt(t *testing.T) {
 			wantEngines = append(wantEngines, engine)
 		}
 
-		selector, gotEngines := Selector{Space: chunks.Space{Model: "m"}}, slices.Clone(wantEngines)
+		selector, gotEngines := Selector{Namespace: chunks.Namespace{Model: "m"}}, slices.Clone(wantEngines)
 		finder.Match(selector, wantEngines, &want)
 		if err := finder.Find(ids, selector, gotEngines, &got); err != nil {
 			t.Fatal(err)

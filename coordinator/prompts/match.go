@@ -11,11 +11,11 @@ import (
 
 // Selector selects the chunks that Match considers.
 type Selector struct {
-	// Space is the namespace to search: the model, cache salt and tags.
-	chunks.Space
+	// The namespace to search: the model, cache salt and tags.
+	chunks.Namespace
 	// World is the world size (number of ranks) of the engine. 0 matches any world size.
 	World int
-	// ExactTags restricts the match to chunks with exactly Space.Tags. If it is false, variants with additional
+	// ExactTags restricts the match to chunks with exactly Namespace.Tags. If it is false, variants with additional
 	// deployment tags also match (see chunks.Tags.Selects).
 	ExactTags bool
 	// Attached, if not nil, leaves out the chunks that a server cannot load because it has no engine for them.
@@ -125,10 +125,10 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 	if selector.ExactTags {
 		s.variants = append(s.variants[:0], selector.Tags)
 	} else {
-		s.variants = f.Variants(selector.Space, s.variants[:0])
+		s.variants = f.Variants(selector.Namespace, s.variants[:0])
 	}
 	for _, m.tags = range s.variants {
-		prompt := s.Prompt(selector.Space, selector.World)
+		prompt := s.Prompt(selector.Namespace, selector.World)
 		prompt.Tags = m.tags
 		table.Cover(prompt, maxStart, &s.coverage, m.addCoverage)
 	}

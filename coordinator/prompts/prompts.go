@@ -64,8 +64,8 @@ const maxPooledHashBytes = 1 << 20
 func (s *Search) Small() bool { return cap(s.Hashes) <= maxPooledHashBytes }
 
 // Prompt returns the hashed chunks as a prompt in the given namespace and world size.
-func (s *Search) Prompt(space chunks.Space, world int) chunks.Prompt {
-	return chunks.Prompt{Space: space, World: world, Width: s.Width, Hashes: s.Hashes}
+func (s *Search) Prompt(space chunks.Namespace, world int) chunks.Prompt {
+	return chunks.Prompt{Namespace: space, World: world, Width: s.Width, Hashes: s.Hashes}
 }
 
 // Hash splits the token IDs of a prompt into chunks, and sets s.Size, s.Width and s.Hashes. An incomplete last chunk is

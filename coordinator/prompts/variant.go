@@ -11,7 +11,7 @@ import (
 //
 // After an update of the weights, the variant that engines can load is the smallest. So the variants that engines run
 // come first, and the others are left out if the fleet's engines are known, unless the request names a suffix.
-func (f *Finder) Variants(space chunks.Space, buffer []chunks.Tags) []chunks.Tags {
+func (f *Finder) Variants(space chunks.Namespace, buffer []chunks.Tags) []chunks.Tags {
 	table := f.directory.Chunks()
 	running, complete := f.directory.Attached().Running(space.Model)
 	onlyRunning := complete && space.Tags.Suffix() == ""
@@ -19,7 +19,7 @@ func (f *Finder) Variants(space chunks.Space, buffer []chunks.Tags) []chunks.Tag
 	// The first element has the request's own tags, whether or not they are of any use.
 	isObsolete := onlyRunning && !slices.Contains(running, "")
 	switch {
-	case len(variants) > 1 && (isObsolete || !table.HasSpace(space)):
+	case len(variants) > 1 && (isObsolete || !table.HasNamespace(space)):
 		return slices.Delete(variants, 0, 1)
 	case isObsolete: // The engines have stored nothing yet.
 		variants[0] = space.Tags.WithSuffix(running[0])
@@ -42,7 +42,7 @@ func (f *Finder) ChooseSuffix(p chunks.Prompt, candidates []string) chunks.Tags 
 	}
 	if len(variants) == 0 {
 		differs := func(tags chunks.Tags) bool { return tags.WithoutSuffix() != requested }
-		variants = slices.DeleteFunc(f.Variants(p.Space, variants), differs)
+		variants = slices.DeleteFunc(f.Variants(p.Namespace, variants), differs)
 	}
 	if len(variants) == 0 {
 		return requested
@@ -62,7 +62,7 @@ func (f *Finder) ChooseSuffix(p chunks.Prompt, candidates []string) chunks.Tags 
 func (f *Finder) storedPrefix(p chunks.Prompt) (n int) {
 	table := f.directory.Chunks()
 	otherWidth := func(family chunks.Family) bool { return family.Width != p.Width }
-	families := slices.DeleteFunc(table.FamiliesIn(p.Space, p.World), otherWidth)
+	families := slices.DeleteFunc(table.FamiliesIn(p.Namespace, p.World), otherWidth)
 	for hash := range slices.Chunk(p.Hashes, p.Width) {
 		if !table.Has(families, hash) {
 			break
@@ -86,7 +86,7 @@ func (f *Finder) storedPrefix(p chunks.Prompt) (n int) {
 // If no variant of the prompt is stored, the result is p.Tags.
 func (f *Finder) ChooseVariant(p chunks.Prompt, source, target string) chunks.Tags {
 	table := f.directory.Chunks()
-	variants := f.Variants(p.Space, nil)
+	variants := f.Variants(p.Namespace, nil)
 	best := p.Tags
 	bestScore := make([]int, 5)
 	if len(variants) == 1 && variants[0] == best {
@@ -105,7 +105,7 @@ func (f *Finder) ChooseVariant(p chunks.Prompt, source, target string) chunks.Ta
 		if longest > 0 && slices.Contains(suffixes, p.Tags.Suffix()) {
 			targetRuns = 1
 		}
-		if longest > 0 && table.RunsVariant(target, p.Space) {
+		if longest > 0 && table.RunsVariant(target, p.Namespace) {
 			targetHolds = 1
 		}
 		score := []int{min(atSource, 1), targetRuns, targetHolds, atSource, longest}

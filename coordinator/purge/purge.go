@@ -27,7 +27,7 @@ type Filter struct {
 func (f Filter) Valid() bool { return f.BySalt || f.Model != "" && f.Salt == "" }
 
 // Matches reports whether the filter selects a namespace, whatever its tags.
-func (f Filter) Matches(s chunks.Space) bool {
+func (f Filter) Matches(s chunks.Namespace) bool {
 	unsuffixed, _ := chunks.CutSuffix(s.Model) // A replica of release 0.15 indexes a suffix as part of the name.
 	isModel := f.Model == "" || f.Model == s.Model || f.Model == unsuffixed
 	return f.Valid() && (!f.BySalt || s.Salt == f.Salt) && isModel

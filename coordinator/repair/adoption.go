@@ -69,7 +69,7 @@ func (c *streamClaim) hasSendRateMismatch() bool {
 //
 // Concurrency: observe and run may be called concurrently.
 type adopter struct {
-	*Healer
+	*Repairer
 
 	// mu guards claims and the values in it.
 	mu     sync.Mutex

@@ -46,7 +46,7 @@ func (p *process) report(edit ...func(*directory.Batch)) directory.Verdict {
 func withRegisteredServer(t *testing.T, test func(t *testing.T, l *leader)) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLeader(t, emptyStores{})
-		l.commit(mpfsm.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
+		l.commit(mpfsm.EncodeRegister(directory.Registration{ID: "mp-1", RegistrationID: 1}, 0))
 		l.lead()
 		synctest.Wait()
 		test(t, l)
@@ -144,8 +144,8 @@ func TestAdoption_ReportsThatAreOldByTheServersClockDoNotTakeTheStream(t *testin
 	for reportAge, wantIncarnation := range map[time.Duration]int64{0: 999, time.Minute: 1000} {
 		synctest.Test(t, func(t *testing.T) {
 			l := newLeader(t, emptyStores{})
-			l.healer.opts.L1Servers = serverClock{skew: serverSkew}
-			l.commit(mpfsm.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
+			l.repairer.opts.L1Servers = serverClock{skew: serverSkew}
+			l.commit(mpfsm.EncodeRegister(directory.Registration{ID: "mp-1", RegistrationID: 1}, 0))
 			l.lead()
 			synctest.Wait()
 
@@ -170,7 +170,7 @@ func TestAdoption_ProgressReplacesAMissingDeclaration(t *testing.T) {
 			b.Type = directory.Config
 			b.Revision = 1
 		})
-		l.commit(mpfsm.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 2}, 0))
+		l.commit(mpfsm.EncodeRegister(directory.Registration{ID: "mp-1", RegistrationID: 2}, 0))
 		p.report()
 		if !l.dir.AwaitsReport("mp-1") {
 			t.Fatal("a batch that may be older than the registration counted as a report of the registered process")

@@ -13,7 +13,7 @@ import (
 )
 
 // trackDisks runs a disks.Tracker until ctx ends.
-func (h *Healer) trackDisks(ctx context.Context) {
+func (h *Repairer) trackDisks(ctx context.Context) {
 	tracker := disks.NewTracker(h.opts.Directory, h.opts.Logger)
 	for backoff.Sleep(ctx, disks.Interval) {
 		entries, ask := tracker.Step(time.Now(), h.opts.Clock.Now())
@@ -37,7 +37,7 @@ func (h *Healer) trackDisks(ctx context.Context) {
 }
 
 // locateAdapters returns the location of each of a server's L2 adapters, by type. It is empty if the adapter has none.
-func (h *Healer) locateAdapters(ctx context.Context, server directory.Server) (map[string][]string, error) {
+func (h *Repairer) locateAdapters(ctx context.Context, server directory.Server) (map[string][]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
 	reported, err := h.opts.Servers.DiskPaths(ctx, server)
@@ -45,7 +45,7 @@ func (h *Healer) locateAdapters(ctx context.Context, server directory.Server) (m
 		return nil, err
 	}
 	types, err := h.opts.Servers.Adapters(ctx, server)
-	if err != nil && !client.Refuses(err, "") { // Older servers do not have this endpoint.
+	if err != nil && !client.IsRejection(err, "") { // Older servers do not have this endpoint.
 		return nil, err
 	}
 	locations := map[string][]string{}

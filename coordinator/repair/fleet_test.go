@@ -21,7 +21,7 @@ import (
 )
 
 // The scenarios run on package simulation. This file lets them refer to chunks by number, and inject faults into the
-// Healer's requests and proposals.
+// Repairer's requests and proposals.
 
 var traceFlag = flag.Bool("trace-fleet", false, "log every event of the simulated fleets")
 
@@ -34,7 +34,7 @@ const (
 
 type fleet struct {
 	*simulation.Fleet
-	// The hooks may be nil, and run on the Healer's goroutines. onRequest can make a request to a server fail, onPage
+	// The hooks may be nil, and run on the Repairer's goroutines. onRequest can make a request to a server fail, onPage
 	// can damage a page of a listing, and onPropose replaces a proposal.
 	onRequest func(ctx context.Context, server string) error
 	onPage    func(*client.Page)
@@ -74,10 +74,10 @@ func (f *fleet) addServer(store simulation.Store, shared bool) server {
 
 func (f *fleet) newBucket() simulation.Store { return f.NewStore("s3", 0) }
 
-// startHealer waits for the pending reports, and then elects a leader that runs the Healer.
-func (f *fleet) startHealer() {
+// startRepairer waits for the pending reports, and then elects a leader that runs the Repairer.
+func (f *fleet) startRepairer() {
 	f.Run(reportTime)
-	f.StartHealer(func(o *repair.Options) {
+	f.StartRepairer(func(o *repair.Options) {
 		o.Log, o.Servers = faultyLog{o.Log, f}, faultyServers{o.Servers, f}
 	})
 }
@@ -140,7 +140,7 @@ func (s server) wrongChunks(first, end int) (wrong []int) {
 // nextRegistration returns the entry with which the server's process would register again.
 func (s server) nextRegistration() []byte {
 	current, _ := s.f.Directory().Server(s.ID())
-	current.Lease++
+	current.RegistrationID++
 	return mpfsm.EncodeRegister(current.Registration, 0)
 }
 

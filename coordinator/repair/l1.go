@@ -11,7 +11,7 @@ import (
 )
 
 // repairL1 runs the planner of the L1 repairs until ctx ends.
-func (h *Healer) repairL1(ctx context.Context, inbox *l1repair.Inbox) {
+func (h *Repairer) repairL1(ctx context.Context, inbox *l1repair.Inbox) {
 	perform := func(ctx context.Context, action plan.Action, _ func(plan.Observation) bool) {
 		switch a := action.(type) {
 		case *plan.Propose:

@@ -34,12 +34,12 @@ const (
 
 // simRig is one simulated MP server and a leader, in a synctest bubble.
 type simRig struct {
-	t      *testing.T
-	dir    *directory.Directory
-	log    *memlog.Log
-	server *simserver.Server
-	healer *Healer
-	resign func()
+	t        *testing.T
+	dir      *directory.Directory
+	log      *memlog.Log
+	server   *simserver.Server
+	repairer *Repairer
+	resign   func()
 
 	term, registrations uint64
 	nextPrompt          int
@@ -73,7 +73,7 @@ func withSimRig(t *testing.T, configure func(*simserver.Options, *Options), test
 			configure(&serverOptions, &healerOptions)
 		}
 		var err error
-		r.healer = New(healerOptions)
+		r.repairer = New(healerOptions)
 		r.server, err = simserver.New(serverOptions)
 		r.check(err)
 		r.check(r.server.Start(t.Context()))
@@ -102,7 +102,7 @@ func (r *simRig) elect() {
 	r.term++
 	ctx, cancel := context.WithCancel(r.t.Context())
 	var task sync.WaitGroup
-	task.Go(func() { _ = r.healer.runRepairs(ctx, r.term) })
+	task.Go(func() { _ = r.repairer.runRepairs(ctx, r.term) })
 	synctest.Wait()
 	r.resign = func() {
 		cancel()
@@ -148,7 +148,8 @@ func (r *simRig) serveCoordinator(w http.ResponseWriter, request *http.Request) 
 		}
 		_ = json.Unmarshal(body, &server)
 		r.registrations++
-		registration := directory.Registration{ID: simID, IP: server.IP, HTTPPort: server.Port, Lease: r.registrations}
+		registration := directory.Registration{ID: simID, IP: server.IP, HTTPPort: server.Port,
+			RegistrationID: r.registrations}
 		r.log.Commit(r.t, mpfsm.EncodeRegister(registration, simChunkSize))
 	}
 	fmt.Fprintf(w, `{"chunk_size":%d}`, simChunkSize)

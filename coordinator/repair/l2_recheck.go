@@ -51,13 +51,13 @@ func (s *poolScheduler) sampleBuckets(ctx context.Context) {
 }
 
 // lacksKeys reports whether the index of a pool lacks a key on the first page of its bucket.
-func (h *Healer) lacksKeys(ctx context.Context, pool directory.Pool) bool {
+func (h *Repairer) lacksKeys(ctx context.Context, pool directory.Pool) bool {
 	d := h.opts.Directory
 	listers := h.listersOf(pool)
 	if len(listers) == 0 || !backoff.Sleep(ctx, pageDelay) {
 		return false
 	}
-	r := poolRepair{healer: h, dir: d, pool: pool, lister: listers[0], stores: pools.NewComparer(d)}
+	r := poolRepair{repairer: h, dir: d, pool: pool, lister: listers[0], stores: pools.NewComparer(d)}
 	page, err := r.listPage(ctx, "", pageSize)
 	if err != nil {
 		return false // The next sample tries again.

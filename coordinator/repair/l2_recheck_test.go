@@ -14,7 +14,7 @@ func (f *fleet) addListedBuckets(t *testing.T, count int) (added []server) {
 		added = append(added, f.addServer(f.newBucket(), false))
 		added[i].storeEach(i, i+1)
 	}
-	f.startHealer()
+	f.startRepairer()
 	f.Run(time.Minute)
 	if len(f.Directory().IncompletePools()) > 0 {
 		t.Fatalf("still incomplete: %+v", f.Directory().IncompletePools())

@@ -43,9 +43,9 @@ func isShared(pool directory.Pool) bool { return pool.Instance == "" }
 // It asks a server that mounts the pool, the lister, for a listing of the bucket. It then adds the listed keys that the
 // index lacks, and removes the indexed keys that were not listed.
 type poolRepair struct {
-	healer *Healer
-	dir    *directory.Directory
-	pool   directory.Pool
+	repairer *Repairer
+	dir      *directory.Directory
+	pool     directory.Pool
 	// template holds the fields that all log entries of the repair have in common.
 	template directory.Repair
 
@@ -75,9 +75,9 @@ type poolRepair struct {
 
 // repairPool lists a pool through lister, corrects its index and marks it as complete, or as unlistable if a
 // listing cannot cover it. After an error, the pool stays incomplete and keeps the corrections so far.
-func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister directory.Server) error {
+func (h *Repairer) repairPool(ctx context.Context, id directory.Repair, lister directory.Server) error {
 	r := &poolRepair{
-		healer: h, dir: h.opts.Directory, pool: id.Pool, template: id, lister: lister, seed: maphash.MakeSeed(),
+		repairer: h, dir: h.opts.Directory, pool: id.Pool, template: id, lister: lister, seed: maphash.MakeSeed(),
 	}
 	listable, err := r.isListable(ctx)
 	if err != nil {
@@ -133,12 +133,12 @@ func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister dir
 //
 // A pause after this check is harmless, because a deposed leader cannot commit the removal.
 func (r *poolRepair) confirmRemoval(ctx context.Context) error {
-	if _, err := r.healer.commit(ctx, mpfsm.EncodeBarrier()); err != nil {
+	if _, err := r.repairer.commit(ctx, mpfsm.EncodeBarrier()); err != nil {
 		return fmt.Errorf("cannot confirm that this replica is the leader: %w", err)
 	}
 	for _, lister := range r.listedBy {
 		current, mounts := r.dir.MountingServer(lister.ID, r.pool)
-		if !mounts || current.Lease != lister.Lease {
+		if !mounts || current.RegistrationID != lister.RegistrationID {
 			return fmt.Errorf("MP server %q left or re-registered during the repair, so no keys are removed", lister.ID)
 		}
 	}
@@ -150,8 +150,8 @@ func (r *poolRepair) commitStep(ctx context.Context, step directory.RepairStep) 
 	entry := r.template
 	entry.Step = step
 	// The state machine lets a repair begin in a complete pool only if it is flagged as a scan.
-	entry.Scan = step == directory.Begin && !r.healer.needsListing(r.pool)
-	result, err := r.healer.commitPoolStep(ctx, entry)
+	entry.Scan = step == directory.Begin && !r.repairer.needsListing(r.pool)
+	result, err := r.repairer.commitPoolStep(ctx, entry)
 	if err == nil && !result.Active && step == directory.Begin {
 		return errRepairAborted
 	}
@@ -165,8 +165,8 @@ func (r *poolRepair) adapterType() string { return topology.Type(r.pool.Backend)
 func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
 	requestCtx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
-	types, err := r.healer.opts.Servers.Adapters(requestCtx, r.lister)
-	if err != nil && !client.Refuses(err, "") { // Older servers do not have this endpoint.
+	types, err := r.repairer.opts.Servers.Adapters(requestCtx, r.lister)
+	if err != nil && !client.IsRejection(err, "") { // Older servers do not have this endpoint.
 		return false, fmt.Errorf("cannot get the L2 adapters of MP server %q: %w", r.lister.ID, err)
 	}
 	isOtherType := func(adapterType string) bool { return adapterType != r.adapterType() }
@@ -175,7 +175,7 @@ func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	_, err = r.listPage(ctx, "", 1) // This fails if the server no longer has the adapter.
-	if client.Refuses(err, "does not support listing") {
+	if client.IsRejection(err, "does not support listing") {
 		return false, nil
 	}
 	return true, err
@@ -185,7 +185,7 @@ func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
 func (r *poolRepair) listPage(ctx context.Context, token string, size int) (client.Page, error) {
 	ctx, cancel := context.WithTimeout(ctx, client.DefaultDeadline)
 	defer cancel()
-	p, err := r.healer.opts.Servers.List(ctx, r.lister, r.adapterType(), token, size)
+	p, err := r.repairer.opts.Servers.List(ctx, r.lister, r.adapterType(), token, size)
 	switch {
 	case err != nil:
 		return p, fmt.Errorf("cannot list backend %q on MP server %q: %w", r.pool.Backend, r.lister.ID, err)
@@ -196,7 +196,7 @@ func (r *poolRepair) listPage(ctx context.Context, token string, size int) (clie
 		return p, fmt.Errorf("MP server %q returned the same page token twice", r.lister.ID)
 	}
 	if token == "" {
-		r.names = r.healer.spellings.Resolver(r.dir, r.pool, r.lister.ID)
+		r.names = r.repairer.spellings.Resolver(r.dir, r.pool, r.lister.ID)
 	}
 	for i, k := range p.Entries {
 		if !isValidObject(k) {
@@ -401,10 +401,10 @@ func (r *poolRepair) flush(ctx context.Context, step directory.RepairStep) error
 		// needs the time at which each object was written, which a listing does not provide.
 		entry.Scan = true
 		r.pendingElsewhere = false
-		entry.Now = r.healer.opts.Clock.Now().UnixMilli()
+		entry.Now = r.repairer.opts.Clock.Now().UnixMilli()
 		entry.WrittenAt = slices.Repeat([]int64{entry.Now}, len(entry.Runs))
 	}
-	result, err := r.healer.commitPoolStep(ctx, entry)
+	result, err := r.repairer.commitPoolStep(ctx, entry)
 	r.correctedKeys += result.Corrected
 	if err == nil && !result.Active {
 		return errRepairAborted

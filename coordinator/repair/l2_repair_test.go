@@ -62,7 +62,7 @@ func injectFaults(f *fleet, seed uint64) {
 
 // Whatever is lost, and whatever happens to the repairs, the index ends up matching the stores that can be listed. The
 // others stay marked as incomplete.
-func TestHealer_AnythingLost(t *testing.T) {
+func TestRepairer_AnythingLost(t *testing.T) {
 	seeds := uint64(12)
 	if !testutil.Long() {
 		seeds = 4
@@ -106,7 +106,7 @@ func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
 
 	// For ten minutes, the servers lose a quarter of their reports, and restarts and elections happen at random.
 	injectFaults(f, seed)
-	f.startHealer()
+	f.startRepairer()
 	for range 600 {
 		for i, s := range all {
 			for range random.IntN(4) {
@@ -148,7 +148,7 @@ func testAnythingLost(t *testing.T, f *fleet, seed uint64) {
 
 // Servers that have not declared their bucket as shared each list all of it. Each object counts once, and a pool that
 // has lost events stays incomplete.
-func TestHealer_OneBucketWithoutShared(t *testing.T) {
+func TestRepairer_OneBucketWithoutShared(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		var s server
 		bucket := f.newBucket()
@@ -157,7 +157,7 @@ func TestHealer_OneBucketWithoutShared(t *testing.T) {
 			s.storeEach(20*i, 20*i+20)
 		}
 		s.LeaveFiles(tokens(1000), time.Hour) // one more object, which no server has reported
-		f.startHealer()
+		f.startRepairer()
 		f.Run(10 * time.Minute)
 		if marks := f.Directory().IncompletePools(); f.indexed() != 101 || len(marks) != 0 {
 			t.Errorf("got %d keys for 101 objects, and the incomplete pools %+v", f.indexed(), marks)
@@ -174,7 +174,7 @@ func TestHealer_OneBucketWithoutShared(t *testing.T) {
 }
 
 // A pool becomes complete although most of its chunks are deleted or stored again in every second of the listing.
-func TestHealer_BusyPool(t *testing.T) {
+func TestRepairer_BusyPool(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		const busyChunks, oldChunks = 1900, 100
 		s := f.addServer(f.newBucket(), true)
@@ -189,7 +189,7 @@ func TestHealer_BusyPool(t *testing.T) {
 			backoff.Sleep(ctx, 2*time.Second)
 			return nil
 		}
-		f.startHealer()
+		f.startRepairer()
 		for objects, second := s.Objects(prompt), 0; len(f.Directory().IncompletePools()) > 0; second++ {
 			if second%2 == 0 {
 				s.Store(prompt)
@@ -213,7 +213,7 @@ func TestHealer_BusyPool(t *testing.T) {
 //
 // Each of the two buckets ends up with own+common+1 objects, or with 3 if own is 0. If the second bucket cannot be
 // listed, the index stays incomplete, and has one key more than the buckets have objects.
-func TestHealer_OtherBucket(t *testing.T) {
+func TestRepairer_OtherBucket(t *testing.T) {
 	leaveFile := func(s server) { s.LeaveFiles(tokens(500), time.Hour) }
 	hideLocations := func(s server) { s.f.hidesLocations = true }
 	ignoreRequests := func(s server) {
@@ -251,7 +251,7 @@ func TestHealer_OtherBucket(t *testing.T) {
 			if tt.then != nil {
 				tt.then(s)
 			}
-			f.startHealer()
+			f.startRepairer()
 			f.Run(3 * time.Hour)
 			marks := f.Directory().IncompletePools()
 			if complete := len(marks) == 0; f.indexed() != tt.wantKeys || complete != tt.complete {
@@ -262,11 +262,11 @@ func TestHealer_OtherBucket(t *testing.T) {
 }
 
 // A new server is in the first pool until it has reported its endpoint.
-func TestHealer_WaitsForTheLocationOfANewServer(t *testing.T) {
+func TestRepairer_WaitsForTheLocationOfANewServer(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		first := f.addServer(f.newBucket(), true)
 		first.storeEach(0, 3)
-		f.startHealer()
+		f.startRepairer()
 		f.Run(time.Minute)
 		first.Stop()
 		want := f.indexed()
@@ -281,7 +281,7 @@ func TestHealer_WaitsForTheLocationOfANewServer(t *testing.T) {
 }
 
 // Most of a bucket is gone, for example because of a lifecycle rule.
-func TestHealer_MostIsGone(t *testing.T) {
+func TestRepairer_MostIsGone(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		var s server
 		bucket := f.newBucket()
@@ -290,7 +290,7 @@ func TestHealer_MostIsGone(t *testing.T) {
 			s.storeEach(20*i, 20*i+20)
 		}
 		s.removeFiles(5, 60)
-		f.startHealer()
+		f.startRepairer()
 		f.Run(10 * time.Minute)
 		if marks := f.Directory().IncompletePools(); f.indexed() != 5 || len(marks) != 0 {
 			t.Errorf("got %d keys for 5 objects, and the incomplete pools %+v", f.indexed(), marks)
@@ -307,7 +307,7 @@ func (f *fleet) addStaleBucket() server {
 	return s
 }
 
-func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
+func TestRepairer_DoesNotListUnverifiedServer(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		s := f.addStaleBucket()
 		var requests atomic.Int64
@@ -316,7 +316,7 @@ func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
 			return nil
 		}
 		f.Directory().MarkRestored(registry.NewestLevel)
-		f.startHealer()
+		f.startRepairer()
 		f.Run(10 * time.Minute)
 		if requests.Load() > 0 || f.indexed() != 10 {
 			t.Errorf("got %d requests and %d keys, want no request and 10 keys", requests.Load(), f.indexed())
@@ -329,7 +329,7 @@ func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
 	})
 }
 
-func TestHealer_RemovesNothingOnListingOfFormerRegistration(t *testing.T) {
+func TestRepairer_RemovesNothingOnListingOfFormerRegistration(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		s, barriers := f.addStaleBucket(), 0
 		f.onPropose = func(ctx context.Context, log cluster.Log, entry []byte) (cluster.Applied, error) {
@@ -339,7 +339,7 @@ func TestHealer_RemovesNothingOnListingOfFormerRegistration(t *testing.T) {
 			}
 			return log.Propose(ctx, entry)
 		}
-		f.startHealer()
+		f.startRepairer()
 		f.Run(10 * time.Minute)
 		if f.indexed() != 10 || barriers == 0 {
 			t.Errorf("got %d keys after %d barriers, want 10 after at least one", f.indexed(), barriers)
@@ -351,7 +351,7 @@ func TestHealer_RemovesNothingOnListingOfFormerRegistration(t *testing.T) {
 func TestRepairs_ShareTheirTurnWithScans(t *testing.T) {
 	withFleet(t, func(t *testing.T, f *fleet) {
 		f.addServer(f.newBucket(), true).storeEach(0, 1)
-		f.startHealer()
+		f.startRepairer()
 		f.Run(time.Second)
 		scanned := directory.Pool{Instance: "other", Backend: "fs"}
 		f.Commit(mpfsm.EncodeRepair(directory.Repair{

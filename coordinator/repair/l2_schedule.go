@@ -39,7 +39,7 @@ func (s poolSchedule) delay() time.Duration { return poolBackoff.Delay(s.postpon
 
 // poolScheduler decides which pool to list when, for one term.
 type poolScheduler struct {
-	*Healer
+	*Repairer
 	// term and number identify the next repair in the log.
 	term, number uint64
 	schedules    map[directory.Pool]poolSchedule
@@ -52,9 +52,9 @@ type poolScheduler struct {
 }
 
 // repairPools repairs the pools that need it one at a time, until ctx ends or the log stops.
-func (h *Healer) repairPools(ctx context.Context, term uint64) {
+func (h *Repairer) repairPools(ctx context.Context, term uint64) {
 	s := &poolScheduler{
-		Healer: h, term: term, number: 1,
+		Repairer: h, term: term, number: 1,
 		schedules: map[directory.Pool]poolSchedule{}, recognized: map[poolModel]bool{},
 	}
 	h.keepRunning(ctx, "L2 repair", s.run)
@@ -104,7 +104,7 @@ func (s *poolScheduler) repairDuePools(ctx context.Context) (stopped bool) {
 
 // listersOf returns the servers that can list a pool. It omits those that have yet to report the location of their
 // bucket, because they may turn out to belong to another pool.
-func (h *Healer) listersOf(pool directory.Pool) []directory.Server {
+func (h *Repairer) listersOf(pool directory.Pool) []directory.Server {
 	d := h.opts.Directory
 	now := h.opts.Clock.Now()
 	return slices.DeleteFunc(d.MountingServers(pool), func(server directory.Server) bool {
@@ -161,7 +161,7 @@ func (s *poolScheduler) resetBackoffs() {
 
 // needsListing reports whether a pool is incomplete and not known to be unlistable. A new process of one of
 // its servers resets that.
-func (h *Healer) needsListing(pool directory.Pool) bool {
+func (h *Repairer) needsListing(pool directory.Pool) bool {
 	loss, incomplete := h.opts.Directory.IncompletePool(pool)
 	return incomplete && !loss.Unlistable
 }
@@ -173,7 +173,7 @@ type scanWatch struct {
 }
 
 // abandonStalledScan ends the repair of a scan that was interrupted, which would block all other repairs.
-func (h *Healer) abandonStalledScan(ctx context.Context, watch *scanWatch) {
+func (h *Repairer) abandonStalledScan(ctx context.Context, watch *scanWatch) {
 	switch listing := h.opts.Directory.RepairState().Listing; {
 	case !repairInProgress(listing):
 	case listing.Term != watch.term || listing.Number != watch.number:
@@ -185,7 +185,7 @@ func (h *Healer) abandonStalledScan(ctx context.Context, watch *scanWatch) {
 
 // abandonPreviousRepair ends the repair that an earlier leader or a scan left in progress, if any. The pool stays
 // incomplete.
-func (h *Healer) abandonPreviousRepair(ctx context.Context) {
+func (h *Repairer) abandonPreviousRepair(ctx context.Context) {
 	listing := h.opts.Directory.RepairState().Listing
 	if !repairInProgress(listing) {
 		return
@@ -197,7 +197,7 @@ func (h *Healer) abandonPreviousRepair(ctx context.Context) {
 }
 
 // commitPoolStep commits one entry of a repair.
-func (h *Healer) commitPoolStep(ctx context.Context, step directory.Repair) (directory.RepairResult, error) {
+func (h *Repairer) commitPoolStep(ctx context.Context, step directory.Repair) (directory.RepairResult, error) {
 	result, err := h.commit(ctx, mpfsm.EncodeRepair(step))
 	if err != nil {
 		return directory.RepairResult{}, err

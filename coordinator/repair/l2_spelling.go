@@ -46,20 +46,20 @@ func (s *poolScheduler) findMisnamed() map[directory.Pool]bool {
 }
 
 // respelledModels returns the fleet's models that a bucket may list under another name.
-func (h *Healer) respelledModels() []string {
+func (h *Repairer) respelledModels() []string {
 	isNormal := func(model string) bool { return spelling.Normalize(model) == model }
 	return slices.DeleteFunc(spelling.FleetModels(h.opts.Directory), isNormal)
 }
 
 // respelledModelsIn returns those of respelledModels of which a pool has keys.
-func (h *Healer) respelledModelsIn(pool directory.Pool) []string {
+func (h *Repairer) respelledModelsIn(pool directory.Pool) []string {
 	return slices.DeleteFunc(h.respelledModels(), func(model string) bool { return !h.bucketsWith(model)[pool] })
 }
 
 // bucketsWith returns the listable pools that have keys of a model.
-func (h *Healer) bucketsWith(model string) map[directory.Pool]bool {
+func (h *Repairer) bucketsWith(model string) map[directory.Pool]bool {
 	buckets := map[directory.Pool]bool{}
-	isModel := func(space chunks.Space) bool { return space.Model == model }
+	isModel := func(space chunks.Namespace) bool { return space.Model == model }
 	for _, usage := range h.opts.Directory.Chunks().UsageIn(isModel) {
 		if pool := directory.PoolOf(&usage.Holder); usage.Tier == chunks.L2 && l2type.Of(pool.Backend).Listable {
 			buckets[pool] = true
@@ -71,7 +71,7 @@ func (h *Healer) bucketsWith(model string) map[directory.Pool]bool {
 // learnNames reads the listing until it shows how the store treats names, so that the repair names every object in the
 // same way. It does nothing if that is known, or if the pool has no key that could show it.
 func (r *poolRepair) learnNames(ctx context.Context) error {
-	if !r.names.IsUndecided() || len(r.healer.respelledModelsIn(r.pool)) == 0 {
+	if !r.names.IsUndecided() || len(r.repairer.respelledModelsIn(r.pool)) == 0 {
 		return nil
 	}
 	for token := ""; backoff.Sleep(ctx, pageDelay); {

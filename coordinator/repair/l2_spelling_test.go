@@ -27,7 +27,7 @@ func TestRepair_RecognizesAModelWhoseNameTheBucketChanges(t *testing.T) {
 				for n := range old {
 					s.LeaveFiles(tokens(n), 0)
 				}
-				f.startHealer()
+				f.startRepairer()
 				if !servedFirst {
 					f.Run(time.Minute)
 					if got := f.Directory().Chunks().Models(); !slices.Equal(got, []string{"models/m"}) {
@@ -53,7 +53,7 @@ func TestRepair_LeavesAnotherModelWithTheCleanedNameAlone(t *testing.T) {
 		f.model = "/models/m"
 		s := f.addServer(bucket, true)
 		s.storeEach(0, 1)
-		f.startHealer()
+		f.startRepairer()
 		f.Run(2 * time.Minute)
 		if wrong := s.wrongChunks(0, 2); len(wrong) > 0 || f.indexed() != 2 {
 			t.Errorf("got %d keys, and the index is wrong about the chunks %v", f.indexed(), wrong)
@@ -74,7 +74,7 @@ func TestRepair_DoesNotGuessThatTheBucketChangesNames(t *testing.T) {
 		f.model = "models/m"
 		s := f.addServer(f.newBucket(), true)
 		s.LeaveFiles(tokens(1), 0)
-		f.startHealer()
+		f.startRepairer()
 		f.Run(2 * time.Minute)
 		if wrong := s.wrongChunks(1, 2); len(wrong) > 0 {
 			t.Errorf("the index is wrong about the chunks %v", wrong)

@@ -163,7 +163,7 @@ func (c *Commander) submitPrefetch(ctx context.Context, server directory.Server,
 	engines, isProbed := c.opts.Directory.Attached().Of(server.ID)
 	tags := choose(engines)
 	submitted, err := prompt.WithTags(tags).Prefetch(ctx, c.opts.Client, server)
-	if isProbed && client.Refuses(err, plan.NoLayout) {
+	if isProbed && client.IsRejection(err, plan.NoLayout) {
 		if current := choose(c.opts.Client.Engines(ctx, server)); current != tags {
 			return prompt.WithTags(current).Prefetch(ctx, c.opts.Client, server)
 		}
@@ -203,7 +203,7 @@ func runCommand[Result any](ctx context.Context, c *Commander, job lifecycle.Job
 		}
 		if err == nil {
 			c.hung.remove(serverID)
-		} else if plan.FailureOf(planError(err)) == plan.NoAnswer {
+		} else if plan.FailureOf(planError(err)) == plan.NoResponse {
 			c.hung.add(serverID)
 		}
 		return commandOutcome(serverID, action, asJSON(result), affected, err), nil
@@ -233,7 +233,7 @@ func commandOutcome(serverID, action string, result []byte, affected int64, err 
 		outcome.Error = err.Error()
 	case len(result) > fsm.MaxText:
 		finish.State = registry.EventPartial
-		finish.Cause = plan.Cause(plan.BadAnswer)
+		finish.Cause = plan.Cause(plan.BadResponse)
 		finish.Detail = fmt.Sprintf("%s: the response is too long to be recorded: %.200s", prefix, result)
 	}
 	outcome.State = finish.State

@@ -14,8 +14,8 @@ import (
 
 // Eviction configures when keys are evicted from L2, and how many at a time.
 type Eviction struct {
-	// Every is the interval between two checks of quotas and idle times. 0 disables eviction.
-	Every time.Duration
+	// Interval is the interval between two checks of quotas and idle times. 0 disables eviction.
+	Interval time.Duration
 	// Ratio is the fraction of a tenant's L2 copies that one round evicts. A tenant with a quota of 0 loses all.
 	Ratio float64
 	// Watermark is the fraction of its quota that a tenant's usage must reach for eviction to start.
@@ -25,7 +25,7 @@ type Eviction struct {
 }
 
 func (e Eviction) policy() l2policy.Policy {
-	if e.Policy == nil || e.Every <= 0 {
+	if e.Policy == nil || e.Interval <= 0 {
 		return l2policy.Policy{}
 	}
 	return *e.Policy
@@ -34,7 +34,7 @@ func (e Eviction) policy() l2policy.Policy {
 // evict is the leader task that runs the eviction planner until ctx ends.
 func (c *Commander) evict(ctx context.Context, _ uint64) error {
 	config := c.opts.Eviction
-	if config.Every <= 0 {
+	if config.Interval <= 0 {
 		return nil
 	}
 	defer c.storage.pools.Store(nil)
@@ -42,7 +42,7 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 	err := c.driver().Run(ctx, "eviction", evict.New(evict.Env{
 		Directory: c.opts.Directory,
 		Logger:    c.opts.Logger,
-		Every:     config.Every,
+		Interval:  config.Interval,
 		Ratio:     config.Ratio,
 		Watermark: config.Watermark,
 		Policy:    config.policy(),
@@ -54,7 +54,7 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 		},
 		OnReport: func(pools []l2policy.PoolReport) { c.storage.pools.Store(&pools) },
 		Stopping: func() bool { return ctx.Err() != nil },
-		OnPass:   func() { c.Looks.Done(c.opts.Now(), nil) },
+		OnPass:   func() { c.EvictionStats.Done(c.opts.Now(), nil) },
 		OnRequest: func(copies int, succeeded bool) {
 			if succeeded {
 				c.evicted.confirmed.Add(int64(copies))
@@ -64,7 +64,7 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 		},
 	}))
 	if err != nil {
-		c.Looks.Done(c.opts.Now(), err)
+		c.EvictionStats.Done(c.opts.Now(), err)
 	}
 	return err
 }

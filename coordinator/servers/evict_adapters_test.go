@@ -52,7 +52,7 @@ func TestEvict_TargetsServerThatMountsThePool(t *testing.T) {
 func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const worldSize, bothRanks = 2, 0b11
-		f := newFleet(t, Eviction{Every: time.Second, Ratio: 0.3, Watermark: 1}, "a")
+		f := newFleet(t, Eviction{Interval: time.Second, Ratio: 0.3, Watermark: 1}, "a")
 		for _, backend := range []string{"fs", "s3"} {
 			f.report(chunks.Holder{Instance: "a", Backend: backend}, directory.Store,
 				chunks.Family{Salt: "t", Ranks: chunks.KVRank(worldSize, 0)},
@@ -68,7 +68,7 @@ func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const numChunks = 7
-		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b", "c", "gone")
+		f := newFleet(t, Eviction{Interval: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b", "c", "gone")
 		for writer, hashes := range map[string]string{"a": "010203", "b": "0405", "c": "06", "gone": "07"} {
 			f.store(chunks.Holder{Instance: writer, Backend: "s3", Shared: true}, "t", hashes)
 		}

@@ -20,7 +20,7 @@ import (
 // server 0 to delete the chunks 2 and 3.
 
 // eachSecond checks the quotas every second, and evicts half of a tenant's chunks per round.
-var eachSecond = Eviction{Every: time.Second, Ratio: 0.5, Watermark: 1}
+var eachSecond = Eviction{Interval: time.Second, Ratio: 0.5, Watermark: 1}
 
 // After a round, the next one starts when the server has reported the deletes, or when the quota changes.
 func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
@@ -63,7 +63,7 @@ func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
 // Each of four servers has one chunk. Server 0 hangs and server 2 rejects its delete, so both are left alone for a
 // minute. That delays neither server 1, which has the same tenant, nor server 3, which has another.
 func TestEvict_BacksOffFailingServersOnly(t *testing.T) {
-	eviction := Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}
+	eviction := Eviction{Interval: 5 * time.Second, Ratio: 1, Watermark: 1}
 	withStorageFleet(t, eviction, []string{"t", "t", "t", "u"}, func(f *storageFleet) {
 		for server := range 4 {
 			f.storeChunks(server, 1, 1)

@@ -100,7 +100,7 @@ func (g *gate) delete(ctx context.Context, server directory.Server,
 			return batch, err
 		})
 
-		if !l1Only && batch.Tier != "" && client.Refuses(err, "no L2 adapter") {
+		if !l1Only && batch.Tier != "" && client.IsRejection(err, "no L2 adapter") {
 			if batch.Tier == "l2" {
 				return total, nil // A server without the adapter has nothing to delete in L2.
 			}

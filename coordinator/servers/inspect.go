@@ -19,7 +19,7 @@ func (c *Commander) performList(ctx context.Context, a *plan.List) {
 	defer cancel()
 	page, err := c.opts.Client.List(ctx, a.Server, a.Adapter, a.Token, listPageSize)
 	if err == nil && (page.Adapter != a.Adapter || a.Token != "" && page.Next == a.Token) {
-		a.Err = &plan.Error{Failure: plan.BadAnswer, Message: "the server has not returned the requested page"}
+		a.Err = &plan.Error{Failure: plan.BadResponse, Message: "the server has not returned the requested page"}
 		return
 	}
 	a.Next = page.Next

@@ -43,7 +43,7 @@ func poolRepairDelay(evictionInterval time.Duration) time.Duration {
 // still consider it stored, and some adapters (s3) report nothing when they store it again. Only a listing
 // reveals such a chunk.
 func (c *Commander) scheduleSharedPoolRepairs(ctx context.Context, _ uint64) error {
-	delay := poolRepairDelay(c.opts.Eviction.Every)
+	delay := poolRepairDelay(c.opts.Eviction.Interval)
 	var oldestPending time.Time                // oldest delete that no repair has covered; zero if there is none
 	newestSeen := c.opts.Now().Add(-2 * delay) // The previous leader has handled older deletes.
 	for backoff.Sleep(ctx, delay/60) {

@@ -15,7 +15,7 @@ import (
 // so their pools need no repair.
 func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b")
+		f := newFleet(t, Eviction{Interval: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b")
 		s3, native := directory.Pool{Backend: "s3"}, directory.Pool{Backend: "fs_native"}
 		f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "t", "01")
 		f.store(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "t", "02")

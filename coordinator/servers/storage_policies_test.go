@@ -34,7 +34,7 @@ func (o *otherReplicas) OtherMembers() []string {
 	return slices.Sorted(maps.Keys(o.policies))
 }
 
-func (o *otherReplicas) AskMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
+func (o *otherReplicas) CallMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.policies[id] == "" {

@@ -86,7 +86,7 @@ func (c *client) moveJob(p *prompt, from, to *server) (job directory.Job, possib
 		ChunkSize:      int64(c.w.hasher.ChunkSize()),
 		TokenCount:     int64(len(p.tokens)),
 		Prompt: directory.MovePrompt{
-			Space:     chunks.Space{Model: p.Engine.Model, Salt: p.salt},
+			Namespace: chunks.Namespace{Model: p.Engine.Model, Salt: p.salt},
 			WorldSize: int64(p.Engine.Ranks),
 			HashBytes: int64(len(p.Chunks[0].Hash)),
 			Tokens:    p.narrowTokens(),
@@ -160,10 +160,11 @@ func (c *client) pin(p *prompt, ttl time.Duration) {
 	w := c.w
 	record := &pin{id: c.newID("pin"), prompt: p, endsAt: never}
 	request := directory.PinRequest{
-		Request:    c.random.Uint64(),
-		Revision:   w.directory().PinRevision(),
-		ID:         record.id,
-		Scope:      directory.PinScope{Space: chunks.Space{Model: p.Engine.Model, Salt: p.salt}, World: p.Engine.Ranks},
+		Request:  c.random.Uint64(),
+		Revision: w.directory().PinRevision(),
+		ID:       record.id,
+		Scope: directory.PinScope{Namespace: chunks.Namespace{Model: p.Engine.Model, Salt: p.salt},
+			World: p.Engine.Ranks},
 		Prompt:     directory.DigestPrompt(p.narrowTokens()),
 		ChunkSize:  int64(w.hasher.ChunkSize()),
 		Width:      len(p.Chunks[0].Hash),

@@ -60,7 +60,7 @@ func (w *world) recordUses(batches []directory.Batch, verdicts []directory.Verdi
 func (l *leader) evictionPlanner() plan.Planner {
 	env := evict.Env{
 		Directory: l.directory, Logger: l.logger("evict"), Policy: l.w.storage.Policy,
-		Every: 5 * time.Second, Ratio: 0.2, Watermark: 1, Inherited: l.evicted,
+		Interval: 5 * time.Second, Ratio: 0.2, Watermark: 1, Inherited: l.evicted,
 		ClusterTime: func(time.Time) (time.Time, bool) { return l.now(), true },
 		OnReport:    func(reports []l2policy.PoolReport) { l.poolReports = reports },
 	}

@@ -234,7 +234,7 @@ func (s Server) DelayNextDelete(delay time.Duration) { s.s.deleteDelay = delay }
 // SetWithdrawn makes the leader withhold the server from its P2P peers, as it does after a restart.
 func (s Server) SetWithdrawn(withdrawn bool) {
 	registration, _ := s.f.Directory().Server(s.s.id)
-	s.f.Directory().SetUnresponsive(map[uint64]bool{registration.Lease: withdrawn})
+	s.f.Directory().SetUnresponsive(map[uint64]bool{registration.RegistrationID: withdrawn})
 }
 
 // Kill ends the server's process without a deregistration.
@@ -252,5 +252,5 @@ func (s Server) Restart() {
 func (s Server) Expire() {
 	s.f.t.Helper()
 	registration, _ := s.f.Directory().Server(s.s.id)
-	s.f.Commit(mpfsm.EncodeExpire([]uint64{registration.Lease}, nil, s.f.w.cluster.stamp(0)))
+	s.f.Commit(mpfsm.EncodeExpire([]uint64{registration.RegistrationID}, nil, s.f.w.cluster.stamp(0)))
 }

@@ -100,12 +100,12 @@ func (f *Fleet) ConfigureEviction(configure func(*evict.Env)) {
 	f.Elect()
 }
 
-// StartHealer begins a new term, from which on the leaders run a repair.Healer. configure can wrap its log and its
+// StartRepairer begins a new term, from which on the leaders run a repair.Repairer. configure can wrap its log and its
 // servers. The test must run in a synctest bubble, and let time pass only through the Fleet.
-func (f *Fleet) StartHealer(configure func(*repair.Options)) {
+func (f *Fleet) StartRepairer(configure func(*repair.Options)) {
 	time.Sleep(time.Until(f.Now()))
 	f.w.goroutines = newGoroutines(&f.w.queue)
-	f.w.configureHealer = configure
+	f.w.configureRepairer = configure
 	f.Elect()
 }
 

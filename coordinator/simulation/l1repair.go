@@ -68,7 +68,7 @@ func (s *session) startProbeL1(c *call, a *plan.ProbeL1) {
 	var err error
 	planner := plan.New(func(t *plan.Task) {
 		if !t.Within(requestTimeout, func(t *plan.Task) { foundAll, err = probeL1(t, a) }) {
-			err = errNoAnswer
+			err = errNoResponse
 		}
 	})
 	s.spawn(c, s.name, planner, func() {

@@ -42,8 +42,8 @@ type leader struct {
 	// samples holds the latest status of each server, for the spacing of the requests.
 	samples map[string]plan.Status
 	// poolReports is what eviction has last told the operator.
-	poolReports []l2policy.PoolReport
-	stopHealer  func() // nil unless the run has a Healer
+	poolReports  []l2policy.PoolReport
+	stopRepairer func() // nil unless the run has a Repairer
 }
 
 func newLeader(c *cluster, replica int) *leader {
@@ -58,7 +58,7 @@ func (l *leader) monotonic() time.Time { return l.w.time().Add(l.clockOffset) }
 
 func (l *leader) now() time.Time { return l.clusterTime(l.replica) }
 
-// start runs what Commander.LeaderTasks, Healer.LeaderTask and Tracker.LeaderTask run in production.
+// start runs what Commander.LeaderTasks, Repairer.LeaderTask and Tracker.LeaderTask run in production.
 func (l *leader) start() {
 	l.inspector = inspect.New(l.directory)
 	l.run("jobs", jobs.NewReconciler(&jobs.Env{
@@ -68,8 +68,8 @@ func (l *leader) start() {
 	}))
 	l.run("evict", l.evictionPlanner())
 	l.startL1Repair()
-	if l.w.layout != nil || l.w.configureHealer != nil {
-		l.stopHealer = l.startHealer()
+	if l.w.layout != nil || l.w.configureRepairer != nil {
+		l.stopRepairer = l.startRepairer()
 	}
 	l.w.every(fixed(time.Second), func() bool {
 		if !l.ended {
@@ -96,8 +96,8 @@ func (w *world) close() {
 func (l *leader) stop() {
 	l.ended = true
 	l.stopObserving()
-	if l.stopHealer != nil {
-		l.stopHealer()
+	if l.stopRepairer != nil {
+		l.stopRepairer()
 	}
 	for _, s := range l.sessions {
 		s.end()
@@ -128,7 +128,7 @@ func (l *leader) checkLiveness() {
 	for _, s := range l.w.servers {
 		registration, registered := l.directory.Server(s.id)
 		if registered && silentFor(s.lastHeartbeat) > suspectAfter {
-			suspects[registration.Lease] = true
+			suspects[registration.RegistrationID] = true
 			l.w.oracle.noticedSilence(s)
 		}
 		if silentFor(s.lastEvent) <= instanceTimeout {
@@ -137,9 +137,9 @@ func (l *leader) checkLiveness() {
 		if registered && silentFor(s.lastHeartbeat) > instanceTimeout {
 			l.w.tracef("%s expires", s.id)
 			l.w.count("servers that expired")
-			expired = append(expired, registration.Lease)
+			expired = append(expired, registration.RegistrationID)
 			if l.w.layout != nil { // Its operator forgets crashed servers, which needs this record.
-				timeout := vanished.Timeout{RegistrationID: registration.Lease}
+				timeout := vanished.Timeout{RegistrationID: registration.RegistrationID}
 				change := vanished.Change{Add: []vanished.Timeout{timeout}, At: l.stamp(l.replica)}
 				l.propose(mpfsm.EncodeVanished(change), nil)
 			}

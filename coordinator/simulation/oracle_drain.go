@@ -43,7 +43,7 @@ type visibleStream struct {
 // visible returns the leader's current view of a server's reports, or nil if the drain has not sampled the server.
 func (d *drainRecord) visible(s *server) *visibleStream {
 	registration, _ := s.w.directory().Server(s.id)
-	if v := d.streams[s]; v != nil && v.term == s.w.cluster.term && v.registrationID == registration.Lease {
+	if v := d.streams[s]; v != nil && v.term == s.w.cluster.term && v.registrationID == registration.RegistrationID {
 		return v
 	}
 	return nil
@@ -294,7 +294,8 @@ func (o *oracle) recordSample(jobID string, s *server, keys int64) {
 		if d.id == jobID && keys != directory.UnknownCount && d.visible(s) == nil {
 			registration, _ := o.w.directory().Server(s.id)
 			d.streams[s] = &visibleStream{
-				term: o.w.cluster.term, registrationID: registration.Lease, sampledAt: o.w.now, delayedSince: never,
+				term: o.w.cluster.term, registrationID: registration.RegistrationID, sampledAt: o.w.now,
+				delayedSince: never,
 			}
 		}
 	}

@@ -27,7 +27,7 @@ type purgeRecord struct {
 }
 
 func matchesObject(f purge.Filter, o mpmodel.Object) bool {
-	return f.Matches(chunks.Space{Model: o.Model, Salt: o.Salt})
+	return f.Matches(chunks.Namespace{Model: o.Model, Salt: o.Salt})
 }
 
 // purgeNamed returns the purge whose planner has a name, or nil.

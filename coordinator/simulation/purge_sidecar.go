@@ -36,7 +36,7 @@ func (s *session) startList(c *call, a *plan.List) {
 		to: s.w.server(a.Server.ID), timeout: requestTimeout,
 		handle: func(p *process) func() {
 			if a.Adapter != "s3" {
-				return func() { a.Err = &plan.Error{Failure: plan.Refused, Message: "does not support listing"} }
+				return func() { a.Err = &plan.Error{Failure: plan.Rejected, Message: "does not support listing"} }
 			}
 			objects := p.l2Files()
 			names := slices.Sorted(maps.Keys(objects))

@@ -23,8 +23,8 @@ const (
 
 var (
 	errUnreachable = &plan.Error{Failure: plan.Unreachable, Message: "no connection, so nothing was sent"}
-	errNoAnswer    = &plan.Error{Failure: plan.NoAnswer, Message: "no response; the server may still execute it"}
-	errRejected    = &plan.Error{Failure: plan.Refused, Message: "the server responded with an error"}
+	errNoResponse  = &plan.Error{Failure: plan.NoResponse, Message: "no response; the server may still execute it"}
+	errRejected    = &plan.Error{Failure: plan.Rejected, Message: "the server responded with an error"}
 	errWithheld    = &plan.Error{Failure: plan.Unreachable, Withheld: true, Message: "delete withheld"}
 	errPaused      = &plan.Error{Failure: plan.Unreachable, Withheld: true, Paused: true, Message: "deletes are paused"}
 )
@@ -47,7 +47,7 @@ func (s *session) send(c *call, r request) {
 	network := r.to.network
 	p := r.to.process
 	latency := func() time.Duration { return network.between(200*time.Microsecond, 20*time.Millisecond) }
-	noAnswer := func() { r.fail(errNoAnswer) }
+	noAnswer := func() { r.fail(errNoResponse) }
 	c.abort = noAnswer
 	if p == nil || p.departing || r.to.partitioned || (s.w.flaky && network.oneIn(200)) {
 		s.finishAfter(latency(), c, func() { r.fail(errUnreachable) })
@@ -167,7 +167,7 @@ func (s *session) startPrefetch(c *call, a *plan.Prefetch) {
 			if err != nil {
 				s.w.count("prefetches rejected for a missing engine")
 				message := "the server responded with 503 Service Unavailable: " + err.Error()
-				return func() { a.Err = &plan.Error{Failure: plan.Refused, Message: message} }
+				return func() { a.Err = &plan.Error{Failure: plan.Rejected, Message: message} }
 			}
 			return func() { a.ID = id }
 		},

@@ -213,8 +213,8 @@ func newReplay(seed uint64, requests *trace.Trace, initialServers int) *replay {
 // route sends a request to the server that the router chooses from the index.
 func (r *replay) route(request *trace.Request, p *prompt) {
 	cached := make([]int32, benchServers)
-	space := chunks.Space{Model: benchEngine.Model}
-	query := chunks.Prompt{Space: space, World: 1, Width: hashBytes, Hashes: p.hashes()}
+	space := chunks.Namespace{Model: benchEngine.Model}
+	query := chunks.Prompt{Namespace: space, World: 1, Width: hashBytes, Hashes: p.hashes()}
 	for _, prefix := range r.directory().Chunks().Usable(query, nil) {
 		cached[slices.Index(r.servers, r.server(prefix.Instance))] = int32(prefix.Chunks * benchChunkTokens)
 	}

@@ -215,7 +215,7 @@ func (s *server) deregister() bool {
 	}
 	registration, _ := w.directory().Server(s.id)
 	at := w.directory().NextChangeTime(s.id, w.cluster.stamp(s.replica))
-	w.cluster.submit(func() []byte { return mpfsm.EncodeDeregister(s.id, registration.Lease, at) }, nil)
+	w.cluster.submit(func() []byte { return mpfsm.EncodeDeregister(s.id, registration.RegistrationID, at) }, nil)
 	return true
 }
 
@@ -268,7 +268,7 @@ func (p *process) heartbeat() {
 	}
 	registration := directory.Registration{
 		ID: p.id, IP: cmp.Or(p.ip, p.id), HTTPPort: cmp.Or(p.port, 8080), P2PURL: p.id + ":7600", MQPort: 5555,
-		Lease: p.reporting.Uint64(), At: c.directory.NextChangeTime(p.id, c.stamp(p.replica)),
+		RegistrationID: p.reporting.Uint64(), At: c.directory.NextChangeTime(p.id, c.stamp(p.replica)),
 	}
 	p.lastHeartbeat = p.w.now
 	entry := mpfsm.EncodeRegister(registration, int64(p.w.hasher.ChunkSize()))

@@ -37,7 +37,7 @@ type world struct {
 	noL1Repair        bool
 	intercept         func(plan.Action) (handled bool)
 	configureEviction func(*evict.Env)
-	configureHealer   func(*repair.Options) // The leader runs no Healer without it.
+	configureRepairer func(*repair.Options) // The leader runs no Repairer without it.
 	onDelete          func(server string, keys []chunks.Key)
 	// lateDeletes is the number of delete requests that are held back inside servers.
 	lateDeletes int

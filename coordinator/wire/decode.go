@@ -58,7 +58,7 @@ var (
 	batchFields = rest.Schema{
 		nameField("instance_id"),
 		int64Field("incarnation", true),
-		{Name: "seq", Kind: rest.KindInt, Required: true, Least: math.MinInt64, Most: directory.MaxSeq},
+		{Name: "seq", Kind: rest.KindInt, Required: true, Min: math.MinInt64, Max: directory.MaxSeq},
 		{Name: "event_type", Required: true, Words: eventTypes},
 		{Name: "tier", Required: true, Words: tiers},
 		nameField("backend"),
@@ -232,7 +232,7 @@ func nameField(field string) rest.Field {
 
 // int64Field returns the schema of an integer field that must fit into an int64.
 func int64Field(field string, required bool) rest.Field {
-	return rest.Field{Name: field, Kind: rest.KindInt, Required: required, Least: math.MinInt64, Most: math.MaxInt64}
+	return rest.Field{Name: field, Kind: rest.KindInt, Required: required, Min: math.MinInt64, Max: math.MaxInt64}
 }
 
 // Indexes into entryFields.

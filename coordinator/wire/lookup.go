@@ -26,9 +26,9 @@ type Lookup struct {
 	Tags        chunks.Tags
 }
 
-// Space returns the namespace (model, salt and tags) in which the request's token IDs are looked up.
-func (q *Lookup) Space() chunks.Space {
-	return chunks.Space{Model: q.Model, Salt: q.Salt, Tags: q.Tags}
+// Namespace returns the namespace (model, salt and tags) in which the request's token IDs are looked up.
+func (q *Lookup) Namespace() chunks.Namespace {
+	return chunks.Namespace{Model: q.Model, Salt: q.Salt, Tags: q.Tags}
 }
 
 // MaxWorld is the largest world size that a request may specify. LMCache's key format encodes at most 255.
@@ -52,12 +52,12 @@ var (
 	FieldKeys = rest.Field{Name: "keys", Kind: rest.KindAny,
 		Doc:   "Keys to look up instead of token_ids, in the same format as in the response.",
 		Shape: arraySchema(map[string]any{"$ref": "#/components/schemas/Key"})}
-	FieldTokens = rest.Field{Name: "token_ids", Kind: rest.KindInts, Most: math.MaxUint32,
+	FieldTokens = rest.Field{Name: "token_ids", Kind: rest.KindInts, Max: math.MaxUint32,
 		MaxItems: prompt.MaxCoordinatorTokens,
 		Doc:      "Token IDs of the whole prompt, starting with its first token."}
 	FieldModel = rest.Field{Name: "model_name", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "Model name. Required with token IDs.", Shape: map[string]any{"pattern": `^[^@]*$`}}
-	FieldWorld = rest.Field{Name: "world_size", Kind: rest.KindInt, Least: 1, Most: MaxWorld,
+	FieldWorld = rest.Field{Name: "world_size", Kind: rest.KindInt, Min: 1, Max: MaxWorld,
 		Doc: "World size (number of ranks) of the engine. Default: 1."}
 	FieldSalt = rest.Field{Name: "cache_salt", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc:   "Tenant (cache salt). Default: none.",

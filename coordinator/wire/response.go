@@ -16,11 +16,11 @@ import (
 func AppendKey(b []byte, hexHash string, k chunks.Key) []byte {
 	b = append(b, `{"chunk_hash_hex":`...)
 	b = rest.AppendString(b, hexHash)
-	return appendKeyFields(b, k.Space(), k.Rank, k.Group)
+	return appendKeyFields(b, k.Namespace(), k.Rank, k.Group)
 }
 
 // appendKeyFields appends the fields that follow the chunk hash in a key's JSON object, and the closing brace.
-func appendKeyFields(b []byte, s chunks.Space, rank, group int64) []byte {
+func appendKeyFields(b []byte, s chunks.Namespace, rank, group int64) []byte {
 	b = append(b, `,"model_name":`...)
 	b = rest.AppendString(b, s.Model)
 	b = append(b, `,"kv_rank":`...)
@@ -152,7 +152,7 @@ func (r *Results) Reset(parts []chunks.RankSet, groups int) {
 				rank.bit = bit
 				rank.alwaysListed = i == 0
 				rank.keySuffix = append(rank.keySuffix[:0], '"')
-				rank.keySuffix = appendKeyFields(rank.keySuffix, p.Space(), chunks.JoinRank(p.Ranks, bit), p.Group)
+				rank.keySuffix = appendKeyFields(rank.keySuffix, p.Namespace(), chunks.JoinRank(p.Ranks, bit), p.Group)
 				rank.keySuffix = append(rank.keySuffix, `,"placements":[`...)
 				n++
 			}

@@ -69,8 +69,8 @@ func resultOfCreate(result any) (existing registry.Event, err error) {
 	switch created, ok := result.(registry.EventCreateResult); {
 	case !ok:
 		return existing, fmt.Errorf("bug: creating an event returned %T", result)
-	case created.Refused != "":
-		return existing, fmt.Errorf("%s: %w", created.Refused, ErrBusy)
+	case created.Rejected != "":
+		return existing, fmt.Errorf("%s: %w", created.Rejected, ErrBusy)
 	case created.Existing:
 		return created.Event, errExists
 	}

@@ -44,11 +44,11 @@ func (r *Runner) forgetOutcomes() {
 	r.arrivals.Forget(all)
 }
 
-// recordRefusal counts a command that was not admitted. A member without open commands has not caused that. The caller
-// holds mu.
-func (r *Runner) recordRefusal(j Job) {
+// recordRejection counts a command that was not admitted. A member without open commands has not caused that. The
+// caller holds mu.
+func (r *Runner) recordRejection(j Job) {
 	if member := j.Source.Instance; member != "" && r.limits.commands.held[member] > 0 { // Eviction has no member.
-		r.outcomes.Refused(member, r.opts.Now())
+		r.outcomes.Rejected(member, r.opts.Now())
 	}
 }
 

@@ -85,7 +85,7 @@ func New(o Options) (*Authenticator, error) {
 	if err != nil {
 		return nil, err
 	}
-	tokens.Every = reloadCheckInterval
+	tokens.Interval = reloadCheckInterval
 	return &Authenticator{tokens: tokens, unhashed: o.Unhashed}, nil
 }
 

@@ -58,7 +58,7 @@ func TestAuthenticator(t *testing.T) {
 	}
 	want := func(caller Caller, header, value string) {
 		t.Helper()
-		auth.tokens.Every = 0 // Check the file on every call.
+		auth.tokens.Interval = 0 // Check the file on every call.
 		got, ok := auth.Caller(http.Header{header: {value}})
 		if got != caller || ok != (caller.Role != Open) {
 			t.Errorf("%s: %s: got caller %+v, want %+v", header, value, got, caller)

@@ -239,7 +239,7 @@ func intersectMatches(
 		common.CPU = min(common.CPU, other.CPU)
 		common.Disk = min(common.Disk, other.Disk)
 		common.Shared = min(common.Shared, other.Shared)
-		common.Quiet = common.Quiet || other.Quiet
+		common.MayLeave = common.MayLeave || other.MayLeave
 		common.Unavailable = common.Unavailable || other.Unavailable
 	}
 	return common, true
@@ -262,10 +262,10 @@ func mergeByHolder(matches []routers.PrefixMatch, promptTokens int) []routers.Pr
 	merged := matches[:0]
 	for _, match := range matches {
 		if n := len(merged); n == 0 || holderName(&merged[n-1]) != holderName(&match) {
-			merged = append(merged, routers.PrefixMatch{Holder: match.Holder, Quiet: true})
+			merged = append(merged, routers.PrefixMatch{Holder: match.Holder, MayLeave: true})
 		}
 		last := &merged[len(merged)-1]
-		last.Quiet = last.Quiet && match.Quiet
+		last.MayLeave = last.MayLeave && match.MayLeave
 		last.Unavailable = last.Unavailable || match.Unavailable
 		last.GPU = min(max(last.GPU, match.GPU), promptTokens)
 		last.CPU = min(max(last.CPU, match.CPU, last.GPU), promptTokens)
@@ -276,14 +276,14 @@ func mergeByHolder(matches []routers.PrefixMatch, promptTokens int) []routers.Pr
 
 // sortSuspectsLast moves the matches of suspect and draining holders to the end, and otherwise keeps the order.
 func sortSuspectsLast(pods []routers.PrefixMatch) {
-	if !slices.ContainsFunc(pods, func(match routers.PrefixMatch) bool { return match.Quiet }) {
+	if !slices.ContainsFunc(pods, func(match routers.PrefixMatch) bool { return match.MayLeave }) {
 		return
 	}
 	slices.SortStableFunc(pods, func(a, b routers.PrefixMatch) int {
 		switch {
-		case a.Quiet == b.Quiet:
+		case a.MayLeave == b.MayLeave:
 			return 0
-		case a.Quiet:
+		case a.MayLeave:
 			return 1
 		}
 		return -1

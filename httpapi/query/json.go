@@ -36,7 +36,7 @@ var (
 	jsonFields = []string{"token_ids", "model_name", "cache_salt", "lora_name", "lora_path", "tags"}
 	// jsonSchema validates a request body, and describes it in the OpenAPI document.
 	jsonSchema = rest.Schema{
-		{Name: jsonFields[jsonTokens], Kind: rest.KindInts, Required: true, Most: math.MaxUint32,
+		{Name: jsonFields[jsonTokens], Kind: rest.KindInts, Required: true, Max: math.MaxUint32,
 			Doc: "Token IDs of the whole prompt, starting with its first token."},
 		{Name: jsonFields[jsonModel], Kind: rest.KindString, Required: true,
 			Doc: "Model name, as used in inference requests."},

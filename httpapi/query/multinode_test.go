@@ -45,10 +45,10 @@ func TestFind_MultiNodeEngineGetsPrefixThatAllServersHold(t *testing.T) {
 		"one suspect server": {
 			found: matches{
 				{Holder: server("a"), CPU: 4, Disk: 4},
-				{Holder: server("b"), CPU: 4, Disk: 4, Quiet: true},
+				{Holder: server("b"), CPU: 4, Disk: 4, MayLeave: true},
 				{Holder: server("c"), CPU: 4, Disk: 4},
 			},
-			want: matches{{Holder: pod("abc:1"), CPU: 4, Disk: 4, Quiet: true}},
+			want: matches{{Holder: pod("abc:1"), CPU: 4, Disk: 4, MayLeave: true}},
 		},
 		"single-node engine on the same server": {
 			found: matches{

@@ -20,16 +20,16 @@ func (e *Endpoint) Routes(s *replica.Server) []replica.Route {
 	s.Metrics.MustRegister(e)
 	hits := s.HitCounter(routePath)
 	return []replica.Route{{
-		Method:  "POST",
-		Path:    routePath,
-		Role:    access.Read,
-		Handle:  e.handler(s, hits),
-		Quick:   e.fastPath(hits),
-		Summary: "Get the cached prefix length of a prompt for each pod and tier (for routers)",
-		Body:    jsonSchema,
-		Params:  replica.ReadParams,
-		Answer:  "Object",
-		Errors:  []int{400, 404, 413, 422, 503},
+		Method:   "POST",
+		Path:     routePath,
+		Role:     access.Read,
+		Handle:   e.handler(s, hits),
+		Quick:    e.fastPath(hits),
+		Summary:  "Get the cached prefix length of a prompt for each pod and tier (for routers)",
+		Body:     jsonSchema,
+		Params:   replica.ReadParams,
+		Response: "Object",
+		Errors:   []int{400, 404, 413, 422, 503},
 	}}
 }
 

@@ -167,7 +167,7 @@ func (c *fastConn) readBody(into *bytes.Buffer, h requestHead) bool {
 	buffered := int64(into.Len() - h.headBytes)
 	c.server.Bodies.Add(buffered)
 	c.remainder = io.LimitedReader{R: c.stream, N: int64(h.bodyBytes) - buffered}
-	c.body = rest.CountedBody{From: &c.remainder, All: &c.server.Bodies, Most: c.server.MaxBodies, N: buffered}
+	c.body = rest.CountedBody{From: &c.remainder, All: &c.server.Bodies, Max: c.server.MaxBodies, N: buffered}
 	err := c.body.ReadInto(into, int64(h.headBytes+h.bodyBytes))
 	if err == nil && c.remainder.N > 0 {
 		err = io.EOF
@@ -210,7 +210,7 @@ func (c *fastConn) buildResponse(r *responseBuffers, h requestHead, body []byte,
 		return false
 	}
 	var miss string
-	if r.body, miss, ok = c.listener.routes[h.route].Answer(h.contentType, body, r.body[:0]); !ok {
+	if r.body, miss, ok = c.listener.routes[h.route].Respond(h.contentType, body, r.body[:0]); !ok {
 		return false
 	}
 	b := append(r.whole[:0], "HTTP/1.1 200 OK\r\nContent-Length: "...)

@@ -23,9 +23,9 @@ import (
 // Route is a POST route that the fast path serves.
 type Route struct {
 	Path string
-	// Answer appends the response body for a request body to into. The response has the request's content type. miss is
-	// the value of the rest.HeaderMiss header, or "". If ok is false, the request falls back to net/http.
-	Answer func(contentType string, body, into []byte) (answer []byte, miss string, ok bool)
+	// Respond appends the response body for a request body to into. The response has the request's content type. miss
+	// is the value of the rest.HeaderMiss header, or "". If ok is false, the request falls back to net/http.
+	Respond func(contentType string, body, into []byte) (answer []byte, miss string, ok bool)
 	// May reports whether a request with these credentials is authorized. Other requests fall back to net/http.
 	May func(authorization, key string) bool
 }
@@ -58,7 +58,7 @@ func New(l net.Listener, s *rest.Server, routes []Route) *Listener {
 		closed: make(chan struct{}), turnstile: admission.NewTurnstile()}
 	for _, r := range routes {
 		q.requestLines = append(q.requestLines, "POST "+r.Path+" HTTP/1.1\r\n")
-		q.observers = append(q.observers, s.Counts.OfRoute(r.Path))
+		q.observers = append(q.observers, s.Counters.OfRoute(r.Path))
 	}
 	return q
 }

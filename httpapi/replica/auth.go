@@ -83,7 +83,7 @@ func callerOf(r *http.Request) access.Caller {
 // non-public paths without a valid API token. The client's identity is stored for callerOf.
 func (s *Server) authenticate(h http.Handler) http.Handler {
 	rejectWith := func(p *rest.Problem) http.Handler {
-		return s.Wrap(rest.RequestInfo{Route: "other"}, s.Counts.OfRoute("other"),
+		return s.Wrap(rest.RequestInfo{Route: "other"}, s.Counters.OfRoute("other"),
 			func(w http.ResponseWriter, r *http.Request) error {
 				if p.Code == codeUnauthorized {
 					w.Header().Set("WWW-Authenticate", "Bearer")

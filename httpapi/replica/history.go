@@ -32,7 +32,7 @@ func (s *Server) HistoryRoute(count func() history.Counters) Route {
 	}
 	return Route{Method: "GET", Path: "/admin/history", Handle: s.handleHistory,
 		Summary: "Get the rates, p99 latencies and L2 usage for the last hour",
-		Params:  []string{"after", "scope"}, Answer: "History", Errors: []int{422}}
+		Params:  []string{"after", "scope"}, Response: "History", Errors: []int{422}}
 }
 
 // The values of the scope parameter.

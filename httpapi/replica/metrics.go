@@ -42,7 +42,7 @@ func (s *Server) initMetrics() {
 	auto := promauto.With(s.Metrics)
 	s.forwardMetrics = newForwardMetrics(auto)
 	s.Metrics.MustRegister(collectors.NewGoCollector(),
-		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), s.Counts,
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), s.Counters,
 		scrape.New(s.takeSample, httpMetrics(), raftMetrics(), vitalsMetrics(), consistencyMetrics()))
 	s.Metrics.MustRegister(s.problemMetrics())
 	s.Metrics.MustRegister(s.opts.Metrics...)
@@ -136,7 +136,8 @@ func (w plainTextWriter) Write(b []byte) (int, error) {
 	return w.ResponseWriter.Write(b)
 }
 
-// httpMetrics returns the metrics of in-flight requests and connections. Finished requests are counted by rest.Counts.
+// httpMetrics returns the metrics of in-flight requests and connections. Finished requests are counted by
+// rest.Counters.
 func httpMetrics() []family {
 	return []family{
 		scrape.One("kvctrl_http_requests_under_way", "HTTP requests currently being handled.",
@@ -154,7 +155,7 @@ func httpMetrics() []family {
 			scrape.Gauge, func(s *metricsSample) float64 { return float64(s.rest.Conns.Max) }),
 		scrape.One("kvctrl_http_connections_refused_total",
 			"Number of HTTP client connections closed because the connection limit was reached.",
-			scrape.Counter, func(s *metricsSample) float64 { return float64(s.rest.Conns.Refused.Load()) }),
+			scrape.Counter, func(s *metricsSample) float64 { return float64(s.rest.Conns.Rejected.Load()) }),
 	}
 }
 
@@ -250,7 +251,7 @@ func raftMetrics() []family {
 			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *metricsSample, emit func(float64, ...string)) {
 				emit(float64(s.counters.Applied), "applied")
-				emit(float64(s.counters.Refused), "refused")
+				emit(float64(s.counters.Rejected), "refused")
 				emit(float64(s.counters.Unknown), "unknown")
 			}},
 		scrape.Spread("kvctrl_raft_commit_seconds",
@@ -263,7 +264,7 @@ func raftMetrics() []family {
 			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *metricsSample, emit func(float64, ...string)) {
 				emit(float64(s.counters.Forwarded.Applied), "applied")
-				emit(float64(s.counters.Forwarded.Refused), "refused")
+				emit(float64(s.counters.Forwarded.Rejected), "refused")
 				emit(float64(s.counters.Forwarded.Unknown), "unknown")
 			}},
 		scrape.One("kvctrl_peer_requests_total",
@@ -274,10 +275,10 @@ func raftMetrics() []family {
 			scrape.Counter, func(s *metricsSample) float64 { return float64(s.counters.PeerBusy) }),
 		scrape.One("kvctrl_peer_connections_refused_total", "Number of connections to the Raft peer port that were "+
 			"rejected because of a wrong cluster ID, a wrong node ID, a missing handshake, or the connection limit.",
-			scrape.Counter, func(s *metricsSample) float64 { return float64(s.counters.PeerConnectionsRefused) }),
+			scrape.Counter, func(s *metricsSample) float64 { return float64(s.counters.PeerConnectionsRejected) }),
 		scrape.One("kvctrl_peer_dials_refused_total",
 			"Connections from this replica that another replica rejected. This replica logs the reason.",
-			scrape.Counter, func(s *metricsSample) float64 { return float64(s.counters.PeerDialsRefused) }),
+			scrape.Counter, func(s *metricsSample) float64 { return float64(s.counters.PeerDialsRejected) }),
 		{Name: "kvctrl_certificate_end_seconds",
 			Help: "Earliest expiry time of a port's TLS certificate and its CAs, in Unix time; 0 without TLS.",
 			Kind: scrape.Gauge, Labels: []string{"port"},

@@ -216,11 +216,11 @@ func (d Document) operation(rt Route) map[string]any {
 // responseDocs returns the OpenAPI response objects of a route, by status.
 func responseDocs(rt Route) map[string]any {
 	out := map[string]any{"200": Response("Text.", "text/plain", map[string]any{"type": "string"})}
-	if rt.File && rt.Answer == "" {
+	if rt.File && rt.Response == "" {
 		out["200"] = Response("The file.", "application/octet-stream", map[string]any{})
 	}
-	if rt.Answer != "" {
-		out["200"] = Response("Success.", "application/json", SchemaRef(rt.Answer))
+	if rt.Response != "" {
+		out["200"] = Response("Success.", "application/json", SchemaRef(rt.Response))
 	}
 	statuses := slices.Clone(rt.Errors)
 	if slices.Contains(statuses, http.StatusRequestEntityTooLarge) { // The route reads a body.

@@ -19,12 +19,12 @@ import (
 func (s *Server) EventRoutes() []Route {
 	return []Route{
 		{Method: "GET", Path: "/events", Handle: s.handleListOperations,
-			Summary: "List operations and their outcomes, newest first",
-			Params:  append(slices.Clone(ReadParams), "kind", "status", "evictions", "offset:operations", "limit"),
-			Answer:  "Events", Errors: []int{422, 503}},
+			Summary:  "List operations and their outcomes, newest first",
+			Params:   append(slices.Clone(ReadParams), "kind", "status", "evictions", "offset:operations", "limit"),
+			Response: "Events", Errors: []int{422, 503}},
 		{Method: "GET", Path: "/events/{id:.+}", Handle: s.handleGetOperation,
 			Summary: "Get one operation, with the outcome for each worker",
-			Params:  ReadParams, Answer: "Event", Errors: []int{404, 422, 503}},
+			Params:  ReadParams, Response: "Event", Errors: []int{404, 422, 503}},
 	}
 }
 

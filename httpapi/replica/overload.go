@@ -153,14 +153,14 @@ func (s *Server) awaitSlot(ctx context.Context, rt Route, timeout time.Duration,
 func (s *Server) awaitDecoder(ctx context.Context, command admission.Command) error {
 	decoders := s.opts.Planes.decoders
 	verdict, throttle := s.throttles.Check(command)
-	if verdict != admission.Refused {
+	if verdict != admission.Rejected {
 		if err := decoders.Acquire(ctx); err != nil {
 			return err
 		}
 		if verdict == admission.Unthrottled {
 			verdict, throttle = s.throttles.Check(command)
 		}
-		if verdict != admission.Refused {
+		if verdict != admission.Rejected {
 			return nil
 		}
 		decoders.Release()
@@ -195,13 +195,13 @@ func paced(handle rest.Handler) rest.Handler {
 
 // refuse returns the error for a command that exceeds a limit of this replica, whatever its member, and counts it.
 func (s *Server) refuse(rt Route, cause error) error {
-	s.refusals.Refused(rt.Method+" "+rt.Path, time.Now())
+	s.rejections.Rejected(rt.Method+" "+rt.Path, time.Now())
 	return notAdmitted(cause)
 }
 
 // overloadProblems reports the routes whose commands this replica keeps refusing, for Planes.AddCheck.
 func (s *Server) overloadProblems() (found []problem.Finding) {
-	for _, route := range s.refusals.Refusing(time.Now()) {
+	for _, route := range s.rejections.Refusing(time.Now()) {
 		found = append(found, problem.Overloaded.Newf("gets more requests for %s than the cluster can complete, and "+
 			"keeps refusing some as busy", route))
 	}

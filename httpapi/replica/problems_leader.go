@@ -47,7 +47,7 @@ func (s *Server) reportLeaderProblems(context.Context, struct{}) (findings []pro
 func (s *Server) fetchLeaderProblems(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
 	defer cancel()
-	response, err := s.opts.Node.AskLeader(ctx, leaderProblemsPath, []byte("{}"))
+	response, err := s.opts.Node.CallLeader(ctx, leaderProblemsPath, []byte("{}"))
 	fetched := &fleetCheck{at: time.Now()}
 	if err == nil {
 		err = json.Unmarshal(response, &fetched.findings)

@@ -47,7 +47,7 @@ func collectReports[T any](ctx context.Context, node Node, nodes []cluster.NodeS
 		ids[i] = n.NodeID
 	}
 	var reports []*peerReport[T]
-	for i, reply := range leaderrpc.AskAllJSON[T](ctx, node, ids, path, body) {
+	for i, reply := range leaderrpc.CallAllJSON[T](ctx, node, ids, path, body) {
 		if reply.Err == nil {
 			reports = append(reports, &peerReport[T]{from: nodes[i], body: reply.Value})
 		}

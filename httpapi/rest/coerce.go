@@ -65,8 +65,8 @@ func (f *Faults) checkBounds(v *Value, field *Field) {
 		if len(*f) == MaxFaults {
 			return
 		}
-		tooLow := n < field.Least
-		tooHigh := n > field.Most
+		tooLow := n < field.Min
+		tooHigh := n > field.Max
 		largeText := ""
 		if large := v.Large[i]; large != nil {
 			tooLow = large.Sign() < 0
@@ -76,7 +76,7 @@ func (f *Faults) checkBounds(v *Value, field *Field) {
 		if !tooLow && !tooHigh {
 			continue
 		}
-		fault := outOfRange(tooLow, field.Least, field.Most)
+		fault := outOfRange(tooLow, field.Min, field.Max)
 		if field.Kind == KindInts {
 			fault.Loc = []any{i}
 			fault.Input = []byte(cmp.Or(largeText, strconv.FormatInt(n, 10)))
@@ -89,14 +89,14 @@ func (f *Faults) checkBounds(v *Value, field *Field) {
 func (f *Faults) coerceFloat(raw []byte, field *Field) float64 {
 	v, fault := FloatOf(raw)
 	bounded := field.hasBounds()
-	isOutOfRange := v < float64(field.Least) || v > float64(field.Most)
+	isOutOfRange := v < float64(field.Min) || v > float64(field.Max)
 	switch {
 	case fault != nil:
 		f.Add(*fault)
 	case bounded && math.IsNaN(v):
 		f.Add(Fault{Type: "finite_number", Msg: "Input should be a finite number"})
 	case bounded && isOutOfRange:
-		f.Add(outOfRange(v < float64(field.Least), field.Least, field.Most))
+		f.Add(outOfRange(v < float64(field.Min), field.Min, field.Max))
 	}
 	return v
 }

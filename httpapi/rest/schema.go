@@ -44,9 +44,9 @@ type Field struct {
 	Doc      string         // OpenAPI description; a field without one is omitted from the document
 	Shape    map[string]any // additional JSON Schema keywords for the OpenAPI document
 
-	// Least and Most are the minimum and maximum of a number, or of each number in an array. If both are 0, the
+	// Min and Max are the minimum and maximum of a number, or of each number in an array. If both are 0, the
 	// number is unbounded.
-	Least, Most int64
+	Min, Max int64
 	// MaxItems limits the elements of an array, or the 32-bit token IDs in a base64 string; see Schema.CheckLengths.
 	// The default is 2,097,152 for KindInts, and no limit otherwise.
 	MaxItems int
@@ -55,7 +55,7 @@ type Field struct {
 }
 
 // hasBounds reports whether the field has a minimum and a maximum.
-func (f *Field) hasBounds() bool { return f.Least != 0 || f.Most != 0 }
+func (f *Field) hasBounds() bool { return f.Min != 0 || f.Max != 0 }
 
 // Closed is a Schema entry that rejects all unlisted fields. Use it where an ignored typo could destroy data.
 var Closed = Field{Name: "*"}

@@ -10,7 +10,7 @@ import (
 var commandSchema = Schema{
 	{Name: "instance_id", Kind: KindString, Required: true, MaxBytes: 8},
 	{Name: "position", Kind: KindPair},
-	{Name: "tokens", Kind: KindInts, Nullable: true, Most: 1 << 32},
+	{Name: "tokens", Kind: KindInts, Nullable: true, Max: 1 << 32},
 	{Name: "ranks", Kind: KindInts},
 	{Name: "copy", Kind: KindBool, Nullable: true},
 }

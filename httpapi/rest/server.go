@@ -22,8 +22,8 @@ import (
 // Server is the route-independent part of a replica's REST server. Call New, Handle, Listen and Serve, in that order.
 type Server struct {
 	Options
-	handler http.Handler // set by Handle
-	Counts  *Counts      // request metrics
+	handler  http.Handler // set by Handle
+	Counters *Counters    // request metrics
 
 	HTTP       *http.Server
 	listener   net.Listener       // the listener that HTTP serves; set by Listen
@@ -69,7 +69,7 @@ type EarlyListener interface {
 func New(o Options) *Server {
 	s := &Server{
 		Options:   o,
-		Counts:    newCounts(),
+		Counters:  newCounters(),
 		Conns:     connections{Max: int64(o.MaxConns)},
 		LastWords: ShutdownGracePeriod,
 	}

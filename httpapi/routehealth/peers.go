@@ -66,7 +66,7 @@ func (m *Monitor) PeerHandler() http.Handler {
 // pollPeers requests the router connections of all other replicas.
 func pollPeers(ctx context.Context, cluster leaderrpc.Members) peerRouters {
 	sum := peerRouters{complete: true, errors: map[string]string{}}
-	replies := leaderrpc.AskAllJSON[routerState](ctx, cluster, cluster.OtherMembers(), connectionsPath, nil)
+	replies := leaderrpc.CallAllJSON[routerState](ctx, cluster, cluster.OtherMembers(), connectionsPath, nil)
 	for _, reply := range replies {
 		sum.complete = sum.complete && reply.Err == nil
 		sum.inbound += reply.Value.Inbound

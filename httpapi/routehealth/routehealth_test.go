@@ -162,7 +162,7 @@ type fakeCluster map[string]string
 
 func (c fakeCluster) OtherMembers() []string { return slices.Collect(maps.Keys(c)) }
 
-func (c fakeCluster) AskMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
+func (c fakeCluster) CallMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
 	if c[id] == "" {
 		return nil, errors.New("unreachable")
 	}

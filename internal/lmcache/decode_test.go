@@ -401,8 +401,9 @@ func TestPlaneOf(t *testing.T) {
 		m    Message
 		want Plane
 	}{
-		{&RegisterMsg{}, PlaneWorker}, {&FullSyncStatusMsg{}, PlaneWorker}, {&RegisterRetMsg{}, PlaneAnswer},
-		{&ClearWorkerMsg{}, PlaneCommand}, {&ClearWorkerRetMsg{}, PlaneCommandAnswer}, {&ClearMsg{}, PlaneOrchestrator},
+		{&RegisterMsg{}, PlaneWorker}, {&FullSyncStatusMsg{}, PlaneWorker}, {&RegisterRetMsg{}, PlaneResponse},
+		{&ClearWorkerMsg{}, PlaneCommand}, {&ClearWorkerRetMsg{}, PlaneCommandResponse},
+		{&ClearMsg{}, PlaneOrchestrator},
 		{&LookupMsg{}, PlaneOrchestrator}, {&LookupRetMsg{}, PlaneOrchestrator}, {&ErrorMsg{}, PlaneError},
 		{nil, PlaneUnknown},
 	}
@@ -416,8 +417,8 @@ func TestPlaneOf(t *testing.T) {
 	}
 	// The recorded direction of each type must match the table.
 	planes := map[string]Plane{
-		"worker->controller": PlaneWorker, "reply controller->worker": PlaneAnswer,
-		"controller->worker": PlaneCommand, "reply worker->controller": PlaneCommandAnswer,
+		"worker->controller": PlaneWorker, "reply controller->worker": PlaneResponse,
+		"controller->worker": PlaneCommand, "reply worker->controller": PlaneCommandResponse,
 		"orchestrator->controller": PlaneOrchestrator, "reply controller->orchestrator": PlaneOrchestrator,
 	}
 	for _, row := range wireRows(t) {

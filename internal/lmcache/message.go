@@ -45,12 +45,12 @@ const (
 	PlaneUnknown Plane = iota // not a message of this package
 	// PlaneWorker: worker to controller, on PULL, the reply or the heartbeat socket.
 	PlaneWorker
-	// PlaneAnswer: controller to worker, on the reply or the heartbeat socket.
-	PlaneAnswer
+	// PlaneResponse: controller to worker, on the reply or the heartbeat socket.
+	PlaneResponse
 	// PlaneCommand: controller to worker, on the worker's own port.
 	PlaneCommand
-	// PlaneCommandAnswer: worker to controller, in response to a command.
-	PlaneCommandAnswer
+	// PlaneCommandResponse: worker to controller, in response to a command.
+	PlaneCommandResponse
 	// PlaneOrchestrator: orchestrator to controller and back.
 	PlaneOrchestrator
 	// PlaneError: ErrorMsg, a response on any plane.
@@ -78,11 +78,11 @@ var typeByName = func() map[string]*messageType {
 	add(PlaneWorker, &RegisterMsg{}, &HeartbeatMsg{}, &DeRegisterMsg{}, &BatchedKVOperationMsg{}, &KVAdmitMsg{},
 		&KVEvictMsg{}, &BatchedP2PLookupMsg{}, &FullSyncStartMsg{}, &FullSyncBatchMsg{}, &FullSyncEndMsg{},
 		&FullSyncStatusMsg{})
-	add(PlaneAnswer, &RegisterRetMsg{}, &HeartbeatRetMsg{}, &BatchedP2PLookupRetMsg{}, &FullSyncStartRetMsg{},
+	add(PlaneResponse, &RegisterRetMsg{}, &HeartbeatRetMsg{}, &BatchedP2PLookupRetMsg{}, &FullSyncStartRetMsg{},
 		&FullSyncStatusRetMsg{})
 	add(PlaneCommand, &ClearWorkerMsg{}, &PinWorkerMsg{}, &CompressWorkerMsg{}, &DecompressWorkerMsg{},
 		&MoveWorkerMsg{}, &HealthWorkerMsg{}, &CheckFinishWorkerMsg{})
-	add(PlaneCommandAnswer, &ClearWorkerRetMsg{}, &PinWorkerRetMsg{}, &CompressWorkerRetMsg{},
+	add(PlaneCommandResponse, &ClearWorkerRetMsg{}, &PinWorkerRetMsg{}, &CompressWorkerRetMsg{},
 		&DecompressWorkerRetMsg{}, &MoveWorkerRetMsg{}, &HealthWorkerRetMsg{}, &CheckFinishWorkerRetMsg{})
 	add(PlaneOrchestrator, &LookupMsg{}, &QueryInstMsg{}, &QueryWorkerInfoMsg{}, &ClearMsg{}, &PinMsg{},
 		&CompressMsg{}, &DecompressMsg{}, &MoveMsg{}, &HealthMsg{}, &CheckFinishMsg{},

@@ -25,8 +25,8 @@ type Chunk struct {
 	ChunkID
 	// Parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
 	Parent string
-	// Text holds the chunk's token IDs. Source.FollowPlacements leaves Text empty.
-	Text PackedTokens
+	// Tokens holds the chunk's token IDs. Source.FollowPlacements leaves Tokens empty.
+	Tokens PackedTokens
 	// NumTokens is the number of tokens in the chunk. It is used only if Text is empty.
 	NumTokens int
 	// Copies lists the servers from which engines can load the chunk. A chunk without copies has been removed.

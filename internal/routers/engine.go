@@ -38,10 +38,10 @@ type EnginePrefix struct {
 // CPU tier if e.TrustConnector is set.
 func (e *EnginePrefix) UsablePrefix() PrefixMatch {
 	match := PrefixMatch{
-		Holder: Holder{Server: e.Server, Pod: e.Pod},
-		GPU:    e.GPU,
-		CPU:    max(e.GPU, e.CPU),
-		Quiet:  e.Suspect,
+		Holder:   Holder{Server: e.Server, Pod: e.Pod},
+		GPU:      e.GPU,
+		CPU:      max(e.GPU, e.CPU),
+		MayLeave: e.Suspect,
 	}
 	if e.TrustConnector {
 		match.CPU = max(match.CPU, e.Connector)

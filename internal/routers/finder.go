@@ -25,9 +25,9 @@ type PrefixMatch struct {
 	GPU, CPU, Disk int
 	// Shared is the number of tokens of the Disk prefix that are in a shared pool, which other servers also mount.
 	Shared int
-	// Quiet is true if the holder is suspect or draining, and may therefore disappear. Responses list such a holder
+	// MayLeave is true if the holder is suspect or draining, and may therefore disappear. Responses list such a holder
 	// after equally good matches.
-	Quiet bool
+	MayLeave bool
 	// Unavailable is true if the holder must not be sent the prompt, whatever other finders report. Its lengths are 0.
 	Unavailable bool
 }

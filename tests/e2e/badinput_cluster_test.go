@@ -372,8 +372,8 @@ func (b *badCluster) peerRequests(t *testing.T) {
 	b.works(t)
 }
 
-// refused posts a request that must be refused with an explanation within a few seconds.
-func (b *badCluster) refused(t *testing.T, path string, body map[string]any, want int, words ...string) {
+// rejected posts a request that must be refused with an explanation within a few seconds.
+func (b *badCluster) rejected(t *testing.T, path string, body map[string]any, want int, words ...string) {
 	t.Helper()
 	began := time.Now()
 	status, answer, err := b.c.Post(b.target(), path, body)
@@ -433,7 +433,7 @@ func (b *badCluster) join(t *testing.T) {
 			"node_id": s.NodeID, "peer_addr": alone.PeerAddr(), "url": alone.URL(""), "voter": true,
 		}, conflict},
 	} {
-		b.try(t, c.name, func(t *testing.T) { b.refused(t, "/admin/join", c.body, c.want) })
+		b.try(t, c.name, func(t *testing.T) { b.rejected(t, "/admin/join", c.body, c.want) })
 	}
 	if code := alone.Terminate(); code != 0 {
 		t.Errorf("the other cluster's replica ended with %d", code)
@@ -454,13 +454,13 @@ func (b *badCluster) leave(t *testing.T) {
 		{"leadership to a node that nobody knows", "/admin/transfer", map[string]any{"node_id": "nobody"},
 			404, "nobody"},
 	} {
-		b.try(t, c.name, func(t *testing.T) { b.refused(t, c.path, c.body, c.want, c.words) })
+		b.try(t, c.name, func(t *testing.T) { b.rejected(t, c.path, c.body, c.want, c.words) })
 	}
 	b.try(t, "one of the two that are left", func(t *testing.T) {
 		followers := b.c.Followers()
 		id := b.nodeID(t, followers[0])
 		followers[1].Kill()
-		b.refused(t, "/admin/leave", map[string]any{"node_id": id}, 409, "quorum")
+		b.rejected(t, "/admin/leave", map[string]any{"node_id": id}, 409, "quorum")
 		followers[1].Restart()
 		b.c.Await()
 		b.c.AwaitMembers(3)
@@ -468,9 +468,9 @@ func (b *badCluster) leave(t *testing.T) {
 	b.works(t)
 }
 
-// refusals records how many connections a replica has refused; await waits for more. The
+// rejections records how many connections a replica has refused; await waits for more. The
 // log does not help here, because it mentions each kind of refusal only once a minute.
-func (b *badCluster) refusals(t *testing.T, r *Replica, metric string) (await func(what string)) {
+func (b *badCluster) rejections(t *testing.T, r *Replica, metric string) (await func(what string)) {
 	t.Helper()
 	at := newClient(t, r)
 	before, err := at.metric(metric)
@@ -496,7 +496,7 @@ func (b *badCluster) foreign(t *testing.T) {
 	b.try(t, "at a member's address", func(t *testing.T) {
 		dead := b.c.Followers()[1]
 		dead.Kill()
-		refused := b.refusals(t, b.leader, "kvctrl_peer_dials_refused_total")
+		refused := b.rejections(t, b.leader, "kvctrl_peer_dials_refused_total")
 		other := newReplica(t, Options{ports: dead.Ports})
 		other.launch()
 		other.AwaitReady()
@@ -531,7 +531,7 @@ func (b *badCluster) foreign(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		refused := b.refusals(t, ours, "kvctrl_peer_connections_refused_total")
+		refused := b.rejections(t, ours, "kvctrl_peer_connections_refused_total")
 		other.Relaunch()
 		refused("ours refuses the stranger")
 		Eventually(t, readyTimeout, "the refusal in the stranger's log", func() error {

@@ -136,7 +136,7 @@ func TestBadInput_Coordinator(t *testing.T) {
 	for i, q := range badForMP() {
 		t.Run(q.name, func(t *testing.T) {
 			began := time.Now()
-			q.refused(t, c)
+			q.rejected(t, c)
 			if took := time.Since(began); took > requestTimeout {
 				t.Errorf("refused after %v", took)
 			}
@@ -175,8 +175,8 @@ func shownByMP(t *testing.T, c *client) string {
 	return all.String()
 }
 
-// refused sends the request, and checks that it gets a 4xx response with an explanation in LMCache's format.
-func (q badRequest) refused(t *testing.T, c *client) {
+// rejected sends the request, and checks that it gets a 4xx response with an explanation in LMCache's format.
+func (q badRequest) rejected(t *testing.T, c *client) {
 	t.Helper()
 	req, err := http.NewRequest(q.method, c.r.URL(""), strings.NewReader(q.body))
 	if err != nil {

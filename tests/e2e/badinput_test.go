@@ -241,7 +241,7 @@ func (b *badInputEnv) checkHealthy(t *testing.T) {
 	b.probe++
 	name := fmt.Sprintf("probe-%d", b.probe)
 	w := b.worker(t,
-		simworker.Options{Instance: name, HeartbeatEvery: 20 * time.Millisecond, AnswerTimeout: 10 * time.Second})
+		simworker.Options{Instance: name, HeartbeatInterval: 20 * time.Millisecond, ResponseTimeout: 10 * time.Second})
 	prompt := slices.Clone(b.prompt)
 	prompt[0] = 1_000_000 + int64(b.probe)
 	w.Store(prompt)

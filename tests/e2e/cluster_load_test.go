@@ -221,8 +221,8 @@ func (l *clusterLoad) fleet(kind string, instances, ranks int, seed uint64) *sim
 		Instances: instances, Ranks: ranks, Seed: l.seed + seed, Name: l.name + "-" + kind + "-", Parallel: 8,
 		Worker: simworker.Options{
 			IP: l.c.Host(), ChunkSize: testChunkSize, Capacity: workerCapacity, MaxQueued: 100_000,
-			HeartbeatEvery: 200 * time.Millisecond, HeartbeatDelay: 20 * time.Millisecond,
-			AnswerTimeout: 2 * time.Second, RegisterTimeout: readyTimeout,
+			HeartbeatInterval: 200 * time.Millisecond, HeartbeatDelay: 20 * time.Millisecond,
+			ResponseTimeout: 2 * time.Second, RegisterTimeout: readyTimeout,
 			Sync: simworker.SyncOptions{Delay: -1, Poll: 20 * time.Millisecond, Pause: -1, Retry: 50 * time.Millisecond,
 				Starts: 100, Polls: 10_000},
 		},
@@ -400,7 +400,7 @@ func (l *clusterLoad) registerLoop(ctx context.Context) {
 		// Real workers give up permanently after 30 s without a response. A busy machine may need longer.
 		w, err := simworker.New(simworker.Options{Instance: fmt.Sprintf("%s-reg-%d", l.name, n), Pull: r.PullAddr(),
 			Reply: r.ReplyAddr(),
-			IP:    l.c.Host(), AnswerTimeout: exitTimeout, Context: l.zctx})
+			IP:    l.c.Host(), ResponseTimeout: exitTimeout, Context: l.zctx})
 		if err != nil {
 			l.recordError(err)
 			return

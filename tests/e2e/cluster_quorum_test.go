@@ -23,7 +23,7 @@ func TestCluster_LostQuorum(t *testing.T) {
 	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs})
 	last := c.Followers()[0]
 	at := newClient(t, last)
-	w := startWorker(t, last, simworker.Options{Instance: "kept", HeartbeatEvery: 200 * time.Millisecond})
+	w := startWorker(t, last, simworker.Options{Instance: "kept", HeartbeatInterval: 200 * time.Millisecond})
 	prompt := make([]int64, 2*testChunkSize)
 	w.Store(prompt)
 	found := func() error {
@@ -76,8 +76,9 @@ func TestCluster_LostQuorum(t *testing.T) {
 	var newcomer *simworker.Worker
 	if *long { // LMCache's workers wait for 30 s and are mute for good when nothing comes
 		began := time.Now()
-		newcomer = startWorker(t, last, simworker.Options{Instance: "newcomer", HeartbeatEvery: 500 * time.Millisecond,
-			AnswerTimeout: 30 * time.Second})
+		newcomer = startWorker(t, last,
+			simworker.Options{Instance: "newcomer", HeartbeatInterval: 500 * time.Millisecond,
+				ResponseTimeout: 30 * time.Second})
 		t.Logf("a registration without a quorum is answered after %s", time.Since(began).Round(time.Millisecond))
 		if newcomer.HeartbeatURL() == "" {
 			t.Error("a registration without a quorum is not answered with a heartbeat address")

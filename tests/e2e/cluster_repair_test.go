@@ -23,7 +23,7 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 	leader := c.Leader()
 	rng := rand.New(rand.NewPCG(5, 5))
 	worker := func(n int, name string, o simworker.Options) *simworker.Worker {
-		o.Instance, o.AnswerTimeout, o.RegisterTimeout = name, 2*time.Second, readyTimeout
+		o.Instance, o.ResponseTimeout, o.RegisterTimeout = name, 2*time.Second, readyTimeout
 		o.Sync.Delay, o.Sync.BatchKeys = 200*time.Millisecond, 10
 		if o.Sync.Poll == 0 {
 			o.Sync.Poll = 300 * time.Millisecond
@@ -43,12 +43,12 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 	losses[3] = simworker.SyncOptions{Lose: everyBatch, LoseEnd: true}
 	var good []*simworker.Worker
 	for i, lost := range losses {
-		good = append(good, worker(i, fmt.Sprint("good-", i), simworker.Options{HeartbeatEvery: beat, Sync: lost}))
+		good = append(good, worker(i, fmt.Sprint("good-", i), simworker.Options{HeartbeatInterval: beat, Sync: lost}))
 	}
 	// mute sends no heartbeats, so it cannot be asked for a sync. dead loses all batches, and never resends them.
 	mute := worker(1, "mute", simworker.Options{})
 	dead := worker(2, "dead", simworker.Options{
-		HeartbeatEvery: beat, Sync: simworker.SyncOptions{Lose: everyBatch, Poll: time.Hour},
+		HeartbeatInterval: beat, Sync: simworker.SyncOptions{Lose: everyBatch, Poll: time.Hour},
 	})
 	all := append([]*simworker.Worker{mute, dead}, good...)
 	at := newClient(t, c.Followers()[0])

@@ -145,7 +145,7 @@ func TestEngines_OneNameForTwo(t *testing.T) {
 	t.Parallel()
 	r := Start(t, Options{})
 	c := newClient(t, r)
-	o := simworker.Options{Instance: "default", HeartbeatEvery: 500 * time.Millisecond,
+	o := simworker.Options{Instance: "default", HeartbeatInterval: 500 * time.Millisecond,
 		Sync: simworker.SyncOptions{Delay: -1, Poll: 200 * time.Millisecond, Pause: -1}}
 	both := []*simworker.Worker{engine(t, r, o), engine(t, r, o)}
 	addresses := []string{fmt.Sprint("127.0.0.1:", both[0].Port()), fmt.Sprint("127.0.0.1:", both[1].Port())}

@@ -88,7 +88,7 @@ func TestEnvironment_IPv6(t *testing.T) {
 	})
 	w, err := simworker.New(simworker.Options{Instance: "six", Pull: at(r.Ports.Pull),
 		Reply: at(r.Ports.Reply), IP: "::1",
-		ChunkSize: testChunkSize, HeartbeatEvery: 50 * time.Millisecond})
+		ChunkSize: testChunkSize, HeartbeatInterval: 50 * time.Millisecond})
 	if err == nil {
 		err = w.Start(context.Background())
 	}

@@ -18,7 +18,7 @@ func TestExpiry_RemovesOnlyDeadEngines(t *testing.T) {
 	const timeout = 8 * time.Second // longer than the interval between liveness reports
 	r := Start(t, Options{Args: []string{"--lmcache-worker-timeout", timeout.String()}})
 	startWorker(t, r, simworker.Options{Instance: "idle"})
-	dead := startWorker(t, r, simworker.Options{Instance: "dead", HeartbeatEvery: 100 * time.Millisecond})
+	dead := startWorker(t, r, simworker.Options{Instance: "dead", HeartbeatInterval: 100 * time.Millisecond})
 	await := func(what string, holds func(instances string) bool) {
 		t.Helper()
 		Eventually(t, formTimeout, what, func() error {

@@ -56,7 +56,7 @@ func BenchmarkFailover_Terminate(b *testing.B) {
 func failover(b *testing.B, p50, worst time.Duration, end func(*Replica)) {
 	c := StartCluster(b, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0"}})
 	target := startWorker(b, c.replicas[0],
-		simworker.Options{Instance: "target", HeartbeatEvery: 200 * time.Millisecond})
+		simworker.Options{Instance: "target", HeartbeatInterval: 200 * time.Millisecond})
 	var pauses []time.Duration
 	for n := range failovers {
 		leader := c.Await()

@@ -64,7 +64,7 @@ func TestEngines_LargeFleetIsQuiet(t *testing.T) {
 	inBatches(func(i int) {
 		options[i] = simworker.Options{Instance: fmt.Sprint("engine-", i), Peers: peers,
 			IP: fmt.Sprintf("127.1.%d.%d", i/250, 1+i%250), Plugin: pluginwire.Current,
-			HeartbeatEvery: 10 * time.Second, Context: sockets}
+			HeartbeatInterval: 10 * time.Second, Context: sockets}
 		start(i)
 	})
 	c.wantNoProblems(t, 20*time.Second) // until all addresses have been checked

@@ -228,7 +228,7 @@ type bystanders struct {
 func startBystanders(b *testing.B, c *Cluster, r *Replica) *bystanders {
 	o := &bystanders{b: b, replica: newClient(b, r)}
 	o.replica.http = c.o.security.client(2*time.Minute, o.replica.http.Transport.(*http.Transport))
-	options := simworker.Options{Instance: "target", Peers: new(simworker.Peers), HeartbeatEvery: time.Second}
+	options := simworker.Options{Instance: "target", Peers: new(simworker.Peers), HeartbeatInterval: time.Second}
 	engine(b, r, options)
 	options.Instance = "source"
 	o.source = engine(b, r, options)

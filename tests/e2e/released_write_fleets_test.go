@@ -58,7 +58,7 @@ func (f *recordedFleets) startEngines() {
 	t.Helper()
 	opts := simworker.FleetOptions{
 		Instances: recordedInstances, Ranks: recordedRanks, Failover: true,
-		Worker: simworker.Options{HeartbeatEvery: time.Second},
+		Worker: simworker.Options{HeartbeatInterval: time.Second},
 	}
 	for _, r := range f.c.replicas {
 		opts.Endpoints = append(opts.Endpoints, simworker.Endpoint{Pull: r.PullAddr(), Reply: r.ReplyAddr()})

@@ -47,7 +47,7 @@ func startSlowEngines(t *testing.T, at *Replica, transfers []time.Duration, isMi
 			plugin *= int64(i % 2)
 		}
 		worker := engine(t, at, simworker.Options{Instance: fmt.Sprint("engine-", i), Port: port, Deaf: true,
-			PeerInitURL: &url, Plugin: plugin, HeartbeatEvery: 2 * time.Second})
+			PeerInitURL: &url, Plugin: plugin, HeartbeatInterval: 2 * time.Second})
 		peers[url] = &slowEngine{Worker: worker, transfer: transfer, hasPlugin: plugin > 0, peers: peers}
 		engines, sockets = append(engines, peers[url]), append(sockets, socket)
 	}

@@ -22,7 +22,7 @@ var (
 // ReadError returns the error for a data directory in which the log or another file cannot be read, with advice. It is
 // ErrDamaged unless the operating system has refused the access, which says nothing about the file's content.
 func ReadError(dir string, cause error) error {
-	if advice := refusalAdvice(cause); advice != "" {
+	if advice := rejectionAdvice(cause); advice != "" {
 		return DirError(dir, "%w; %s", cause, advice)
 	}
 	return DirError(dir, "%w: %w; if this replica is one of several, move the directory away and let it join again; "+
@@ -38,15 +38,15 @@ func CheckSnapshotAccess(dir string) error {
 				err = file.Close()
 			}
 		}
-		if refusalAdvice(err) != "" {
+		if rejectionAdvice(err) != "" {
 			return ReadError(dir, fmt.Errorf("a snapshot cannot be read: %w", err))
 		}
 		return nil
 	})
 }
 
-// refusalAdvice returns what to do if err is a refusal of the operating system, and "" if it indicates damage.
-func refusalAdvice(err error) string {
+// rejectionAdvice returns what to do if err is a refusal of the operating system, and "" if it indicates damage.
+func rejectionAdvice(err error) string {
 	if errors.Is(err, bolterrors.ErrTimeout) {
 		return "another process has locked the file; stop that process"
 	}

@@ -155,7 +155,7 @@ func (d *StoppedDir) applyEntries(store LogStore, snapshotIndex uint64, state ra
 		default:
 			continue
 		}
-		if err := fsm.Refusal(state.ApplyBatch([]*raft.Log{entry})[0]); err != nil {
+		if err := fsm.Rejection(state.ApplyBatch([]*raft.Log{entry})[0]); err != nil {
 			return err
 		}
 	}

@@ -106,8 +106,8 @@ const hangChecks = 8
 // hangWatch therefore needs hangChecks checks, each an eighth of the limit after the
 // previous one. A pause counts as one check at most.
 type hangWatch struct {
-	every  time.Duration
-	onHang func()
+	interval time.Duration
+	onHang   func()
 
 	mu     sync.Mutex
 	timer  *time.Timer
@@ -115,9 +115,9 @@ type hangWatch struct {
 }
 
 func watchHang(limit time.Duration, onHang func()) *hangWatch {
-	h := &hangWatch{every: limit / hangChecks, onHang: onHang}
+	h := &hangWatch{interval: limit / hangChecks, onHang: onHang}
 	h.mu.Lock()
-	h.timer = time.AfterFunc(h.every, h.check)
+	h.timer = time.AfterFunc(h.interval, h.check)
 	h.mu.Unlock()
 	return h
 }
@@ -128,7 +128,7 @@ func (h *hangWatch) check() {
 	defer h.mu.Unlock()
 	h.checks++
 	if h.checks < hangChecks {
-		h.timer.Reset(h.every)
+		h.timer.Reset(h.interval)
 	} else if h.checks == hangChecks {
 		h.onHang()
 	}

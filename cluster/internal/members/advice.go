@@ -12,8 +12,8 @@ import (
 
 // This file chooses the advice for a replica that cannot form or join a cluster.
 
-// adviceFollowRefusal is the advice for a replica that the leader has refused. Each refusal names its own remedy.
-const adviceFollowRefusal = "resolve the conflict that the leader has named; this replica keeps trying"
+// adviceFollowRejection is the advice for a replica that the leader has refused. Each refusal names its own remedy.
+const adviceFollowRejection = "resolve the conflict that the leader has named; this replica keeps trying"
 
 // adviceCheckPeers is the advice for a replica that has found its cluster, but was not added to it.
 const adviceCheckPeers = "check that the cluster has a leader, and that the leader and this replica can reach each " +
@@ -93,7 +93,7 @@ func explainFailedJoin(d discovery, self peer.Identity, cluster string, err erro
 	}
 	reason := advisedError{fmt.Errorf("trying to join cluster %q: %w", cluster, err), adviceCheckPeers}
 	if errors.Is(err, peer.ErrConflict) {
-		reason.advice = adviceFollowRefusal
+		reason.advice = adviceFollowRejection
 		return reason
 	}
 	for _, member := range d.members {

@@ -40,7 +40,7 @@ func TestExplainFailedJoin_NamesTheReplicaWithALoopbackAddress(t *testing.T) {
 // the network.
 func TestExplainFailedJoin_DefersToTheLeadersRefusal(t *testing.T) {
 	reason := explainFailedJoin(discovery{}, peer.Identity{}, "c", conflict("see the runbook"))
-	if reason.Advice() != adviceFollowRefusal || !strings.Contains(reason.Error(), "see the runbook") {
+	if reason.Advice() != adviceFollowRejection || !strings.Contains(reason.Error(), "see the runbook") {
 		t.Errorf("got %q with advice %q, want the refusal and adviceFollowRefusal", reason, reason.Advice())
 	}
 }

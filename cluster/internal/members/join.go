@@ -256,7 +256,7 @@ func (m *Membership) recordMember(ctx context.Context, r registry.Member, change
 
 // explainJoinError adds a remedy to an error from contacting the joining replica.
 func explainJoinError(nodeID string, err error) error {
-	refused, ok := errors.AsType[*peer.Refusal](err)
+	refused, ok := errors.AsType[*peer.Rejection](err)
 	switch {
 	case ok && refused.Code == peer.WrongCluster:
 		return conflict("%w; %s", refused, startEmptyAdvice)

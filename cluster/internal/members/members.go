@@ -122,7 +122,7 @@ type Files interface {
 func Load(c Config) (*Membership, error) {
 	m := &Membership{
 		Config: c, run: uuid.NewString(), changes: make(chan change),
-		logLimit:  loglimit.Limiter{Every: time.Minute, Max: 64},
+		logLimit:  loglimit.Limiter{Interval: time.Minute, Max: 64},
 		list:      joinList{moved: map[raft.ServerID]movedMember{}},
 		processes: processTable{byID: map[string]memberProcess{}},
 		probation: probation{over: make(chan struct{})},

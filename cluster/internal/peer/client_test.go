@@ -162,7 +162,7 @@ func TestCall_Unreachable(t *testing.T) {
 		{"no address", Target{"n1", "nonsense"}, ""},
 	} {
 		_, err := client.Call(testContext(t), tt.to, "/x", nil)
-		var refused *Refusal
+		var refused *Rejection
 		hasCode := errors.As(err, &refused) && refused.Code == tt.code
 		lacksCode := tt.code != "" && !hasCode
 		if !errors.Is(err, ErrUnreachable) || lacksCode {

@@ -78,7 +78,7 @@ func (c *Cluster) enterLocked(id string) error {
 
 // check accepts or rejects a dialer's hello (see DESIGN.md, "The peer port"). If check accepts a Raft connection while
 // the replica is in no cluster, the replica enters the dialer's cluster.
-func (c *Cluster) check(kind byte, h hello) *Refusal {
+func (c *Cluster) check(kind byte, h hello) *Rejection {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {

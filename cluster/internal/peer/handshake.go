@@ -27,8 +27,8 @@ var errDialTimeout = fmt.Errorf("no response within %v: %w", helloTimeout, conte
 func (p *Port) receive(c *conn) {
 	kind, err := p.acceptHandshake(c)
 	if err != nil {
-		p.Refused.Add(1)
-		if refused, ok := errors.AsType[*Refusal](err); ok {
+		p.Rejected.Add(1)
+		if refused, ok := errors.AsType[*Rejection](err); ok {
 			p.warn("refused "+refused.Code, "peer connection rejected",
 				"peer", c.RemoteAddr().String(), "reason", refused.Reason)
 		} else if !errors.Is(err, io.EOF) { // a port scan or a health check sends nothing
@@ -91,7 +91,7 @@ func (p *Port) acceptHandshake(c *conn) (kind byte, err error) {
 }
 
 // admit validates a dialer's hello. It returns nil if the connection is accepted.
-func (p *Port) admit(c *conn, kind byte, frame []byte) *Refusal {
+func (p *Port) admit(c *conn, kind byte, frame []byte) *Rejection {
 	h, refused := parseHello(frame)
 	if refused != nil {
 		return refused
@@ -171,9 +171,9 @@ func (p *Port) dialHandshake(ctx context.Context, c *conn, kind byte, to Target)
 		return err
 	}
 	if w.Code != "" {
-		p.DialsRefused.Add(1)
+		p.DialsRejected.Add(1)
 		p.warn(to.Addr+w.Code, "connection rejected by another replica", "peer", to.Addr, "reason", w.Reason)
-		return &Refusal{w}
+		return &Rejection{w}
 	}
 	return nil
 }

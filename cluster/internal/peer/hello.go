@@ -58,16 +58,16 @@ const (
 	tooMany      = "full"          // too many connections
 )
 
-// Refusal is the error for a rejected handshake. Both the dialer and the acceptor use it.
-type Refusal struct{ helloResponse }
+// Rejection is the error for a rejected handshake. Both the dialer and the acceptor use it.
+type Rejection struct{ helloResponse }
 
-func (e *Refusal) Error() string {
+func (e *Rejection) Error() string {
 	return fmt.Sprintf("rejected by node %q: %s", e.NodeID, e.Reason)
 }
 
-func refuse(code, format string, args ...any) *Refusal {
+func refuse(code, format string, args ...any) *Rejection {
 	reason := fmt.Sprintf(format, args...)
-	return &Refusal{helloResponse{Code: code, Reason: reason[:min(len(reason), maxReason)]}}
+	return &Rejection{helloResponse{Code: code, Reason: reason[:min(len(reason), maxReason)]}}
 }
 
 func appendHelloFrame(fields ...string) []byte {
@@ -137,7 +137,7 @@ func helloFields(frame []byte, n int) ([]string, error) {
 }
 
 // parseHello decodes a dialer's message.
-func parseHello(frame []byte) (hello, *Refusal) {
+func parseHello(frame []byte) (hello, *Rejection) {
 	if v := frame[0]; v != helloVersion {
 		return hello{}, refuse(otherVersion,
 			"the other replica speaks version %d of the peer protocol, this one version %d: run the same release on "+

@@ -62,10 +62,10 @@ type Port struct {
 	calls    *http.Transport // requests of the node itself
 	forwards *http.Transport // requests that may take as long as a worker does
 
-	Refused      atomic.Uint64 // accepted connections that were closed before they were used
-	Full         atomic.Uint64 // subset of Refused that exceeded maxMemberConns
-	DialsRefused atomic.Uint64 // dials that the other side refused
-	Requests     atomic.Uint64 // from other replicas
+	Rejected      atomic.Uint64 // accepted connections that were closed before they were used
+	Full          atomic.Uint64 // subset of Rejected that exceeded maxMemberConns
+	DialsRejected atomic.Uint64 // dials that the other side refused
+	Requests      atomic.Uint64 // from other replicas
 
 	logLimit loglimit.Limiter // rate-limits warnings, by kind
 
@@ -111,7 +111,7 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	c.memberLimit = cmp.Or(c.memberLimit, maxMemberConns)
 	p := &Port{
 		Config: c, started: make(chan struct{}), conns: map[*conn]struct{}{},
-		logLimit: loglimit.Limiter{Every: time.Minute, Max: 64},
+		logLimit: loglimit.Limiter{Interval: time.Minute, Max: 64},
 	}
 	err := p.loadTLS(c.TLS, c.Log)
 	if err != nil {

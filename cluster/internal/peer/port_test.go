@@ -224,8 +224,8 @@ func TestPort_Hello(t *testing.T) {
 			}
 			if tt.wantCode != "" {
 				wantClosed(t, "refused", conn)
-				if server.Refused.Load() != 1 {
-					t.Errorf("got %d refusals, want 1", server.Refused.Load())
+				if server.Rejected.Load() != 1 {
+					t.Errorf("got %d refusals, want 1", server.Rejected.Load())
 				}
 				if got := server.cluster.ID(); got != tt.cluster {
 					t.Errorf("cluster ID after a refusal: got %q, want it unchanged", got)
@@ -264,7 +264,7 @@ func TestPort_RefusesOtherProtocols(t *testing.T) {
 			t.Fatal(err)
 		}
 		waitFor(t, "refused", func() error {
-			if n := server.Refused.Load(); n != uint64(i+1) {
+			if n := server.Rejected.Load(); n != uint64(i+1) {
 				return fmt.Errorf("got %d, want %d", n, i+1)
 			}
 			return nil
@@ -326,7 +326,7 @@ func TestPort_SlowHandshakes(t *testing.T) {
 				t.Errorf("got a connection open for %v, want it closed after helloTimeout", d)
 			}
 		}
-		if got := server.Refused.Load(); got != 3*maxConns {
+		if got := server.Rejected.Load(); got != 3*maxConns {
 			t.Errorf("got %d refusals, want %d", got, 3*maxConns)
 		}
 		server.Close()
@@ -376,11 +376,11 @@ func TestPort_ConnectionLimits(t *testing.T) {
 		}
 		last = c
 	}
-	var refused *Refusal
+	var refused *Rejection
 	if _, err := dial(member, streamRaft); !errors.As(err, &refused) || refused.Code != tooMany {
 		t.Fatalf("dial above the limit: got %v, want a refusal", err)
 	}
-	if dialed, accepted := member.DialsRefused.Load(), server.Full.Load(); dialed != 1 || accepted != 1 {
+	if dialed, accepted := member.DialsRejected.Load(), server.Full.Load(); dialed != 1 || accepted != 1 {
 		t.Errorf("got %d refusals counted by the client and %d by the server, want 1 each", dialed, accepted)
 	}
 	last.Close()

@@ -108,7 +108,7 @@ func (t *Transport) appendEntries(rpc raft.RPC, r *raft.AppendEntriesRequest) {
 		return
 	}
 	if established {
-		t.node.Heard(point)
+		t.node.HandleCommitPoint(point)
 	}
 
 	// Entries that this replica has beyond the request may come from another leader. Raft does not apply this limit

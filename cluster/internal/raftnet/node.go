@@ -20,8 +20,8 @@ type Node interface {
 
 	// CommitPoint returns the commit point to attach to a message. The bool is false unless this node is the leader.
 	CommitPoint(now time.Time) (CommitPoint, bool)
-	// Heard is called with each commit point that arrives from a leader that the replica follows.
-	Heard(CommitPoint)
+	// HandleCommitPoint is called with each commit point that arrives from a leader that the replica follows.
+	HandleCommitPoint(CommitPoint)
 
 	// Consider decides about a leader's request. conflict is the index at which the request contradicts the history, or
 	// 0.
@@ -65,7 +65,7 @@ type noNode struct{}
 func (noNode) Term() uint64                                  { return 0 }
 func (noNode) CommitPoint(time.Time) (CommitPoint, bool)     { return CommitPoint{}, false }
 func (noNode) HasMember(raft.ServerID) bool                  { return true }
-func (noNode) Heard(CommitPoint)                             {}
+func (noNode) HandleCommitPoint(CommitPoint)                 {}
 func (noNode) Consider(Leader, uint64) Stance                { return Follow }
 func (noNode) Supports(string, disk.EntryID) bool            { return true }
 func (noNode) LockSnapshots(context.Context) (func(), error) { return func() {}, nil }

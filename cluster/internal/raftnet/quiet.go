@@ -80,7 +80,7 @@ type outage struct{ first, last time.Time }
 // for longer than a restart takes, and rate-limits repeated messages.
 func QuietLogger(l hclog.Logger) hclog.Logger {
 	return &quietLogger{
-		Logger: l, limits: loglimit.Limiter{Every: suppressInterval, Max: maxSubjects}, outages: map[string]outage{},
+		Logger: l, limits: loglimit.Limiter{Interval: suppressInterval, Max: maxSubjects}, outages: map[string]outage{},
 	}
 }
 

@@ -65,7 +65,7 @@ func (s *replicaSet) verify(ctx context.Context, c credential) verdict {
 
 // verdictOf returns what the result of postEvents says about its credential.
 func verdictOf(err error) verdict {
-	switch status := refusalStatus(err); {
+	switch status := rejectionStatus(err); {
 	case err == nil:
 		return accepted
 	case status == http.StatusUnauthorized:
@@ -76,10 +76,10 @@ func verdictOf(err error) verdict {
 	return unverified
 }
 
-// confirmRefusal reports whether the other replicas also refuse a credential that one has refused.
-func (s *replicaSet) confirmRefusal(ctx context.Context, c credential) bool {
+// confirmRejection reports whether the other replicas also refuse a credential that one has refused.
+func (s *replicaSet) confirmRejection(ctx context.Context, c credential) bool {
 	v, _ := s.keys.recentVerdict(c)
-	return v.isRefusal() || s.verify(ctx, c).isRefusal()
+	return v.isRejection() || s.verify(ctx, c).isRejection()
 }
 
 // credentialFor returns the credential with which to deliver a queued body, and whether a refusal of it is final.

@@ -39,8 +39,8 @@ func (r *Relay) deliverLoop(ctx context.Context, stopping <-chan struct{}) {
 // not enough, because that replica may run another version or have a lower size limit.
 const maxRejections = 10
 
-// refusalGrace is how long status 500 and a proxy's 413 do not count as refusals, because their cause may pass.
-const refusalGrace = time.Minute
+// rejectionGrace is how long status 500 and a proxy's 413 do not count as refusals, because their cause may pass.
+const rejectionGrace = time.Minute
 
 // deliverWithRetry sends a spooled body to the replicas in turn, with backoff between rounds, until the body is
 // committed or dead-lettered. The result is false if ctx was canceled first.
@@ -58,7 +58,7 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 			replica = list.urls[index]
 			var isHopeless bool
 			isHopeless, err = r.deliverTo(ctx, replica, entry, timeout)
-			switch status := refusalStatus(err); {
+			switch status := rejectionStatus(err); {
 			case err == nil:
 				r.removeDelivered(entry)
 				if outageLogged {
@@ -71,7 +71,7 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 				rejections++
 			case status == http.StatusInternalServerError, errors.Is(err, errProxyLimit):
 				if graceEnd.IsZero() {
-					graceEnd = time.Now().Add(refusalGrace)
+					graceEnd = time.Now().Add(rejectionGrace)
 				} else if time.Now().After(graceEnd) {
 					rejections++
 				}
@@ -129,10 +129,10 @@ func (r *Relay) deliverTo(
 	defer cancel()
 	c, isFinal := r.credentialFor(body.unverifiedSender)
 	err = r.post(ctx, replica, c, body)
-	if verdictOf(err).isRefusal() {
-		return r.replicas.confirmRefusal(ctx, c) && isFinal, err
+	if verdictOf(err).isRejection() {
+		return r.replicas.confirmRejection(ctx, c) && isFinal, err
 	}
-	return refusalStatus(err) == http.StatusUnprocessableEntity || errors.Is(err, errUnreadable), err
+	return rejectionStatus(err) == http.StatusUnprocessableEntity || errors.Is(err, errUnreadable), err
 }
 
 var errUnreadable = errors.New("the file cannot be read")
@@ -158,7 +158,7 @@ func (r *Relay) post(ctx context.Context, replica *url.URL, c credential, body *
 		r.plainUntil = time.Time{}
 		r.Logger.Info("sending compressed events again", "replica", replica.String())
 	}
-	if !errors.Is(compressedErr, errCompressedRefused) {
+	if !errors.Is(compressedErr, errCompressedRejected) {
 		return compressedErr
 	}
 	if err := send(r.spool.expand(body)); err != nil {

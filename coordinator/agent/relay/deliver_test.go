@@ -103,12 +103,12 @@ func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 		"server error": {
 			respond:    respondsWith(500, `{"detail":"a bug","code":"internal"}`),
 			rejections: maxRejections,
-			grace:      refusalGrace,
+			grace:      rejectionGrace,
 		},
 		"proxy limit": {
 			respond:    respondsWith(413, "<html>Request Entity Too Large</html>"),
 			rejections: maxRejections,
-			grace:      refusalGrace,
+			grace:      rejectionGrace,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

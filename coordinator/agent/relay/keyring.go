@@ -55,7 +55,7 @@ const (
 	accepted
 )
 
-func (v verdict) isRefusal() bool { return v == unauthorized || v == forbidden }
+func (v verdict) isRejection() bool { return v == unauthorized || v == forbidden }
 
 // keyring remembers the credentials of the MP servers, and the cluster's verdicts on them. It is never written to disk.
 type keyring struct {

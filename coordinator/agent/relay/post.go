@@ -49,37 +49,37 @@ func (s *replicaSet) postEvents(ctx context.Context, replica *url.URL, c credent
 		return nil
 	}
 	err = fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), redactError(text))
-	if isRefusal(resp.StatusCode, text) {
-		err = refusal{error: err, status: resp.StatusCode}
+	if isRejection(resp.StatusCode, text) {
+		err = rejection{error: err, status: resp.StatusCode}
 	} else if resp.StatusCode == http.StatusRequestEntityTooLarge {
 		err = fmt.Errorf("%w: %d bytes", errProxyLimit, body.size)
 	}
-	if body.coding != "" && !isTransient(resp) && !verdictOf(err).isRefusal() {
-		return fmt.Errorf("%w: %w", errCompressedRefused, err)
+	if body.coding != "" && !isTransient(resp) && !verdictOf(err).isRejection() {
+		return fmt.Errorf("%w: %w", errCompressedRejected, err)
 	}
 	return err
 }
 
-// errCompressedRefused marks a response that may only mean that the replica, or a proxy, does not understand zstd.
-var errCompressedRefused = errors.New("compressed events were refused")
+// errCompressedRejected marks a response that may only mean that the replica, or a proxy, does not understand zstd.
+var errCompressedRejected = errors.New("compressed events were refused")
 
 // errProxyLimit means that a proxy in front of the replica has responded with 413.
 var errProxyLimit = errors.New("413 Request Entity Too Large: the body exceeds a proxy's size limit")
 
-// refusal is an error with which kvctrl itself has refused events.
-type refusal struct {
+// rejection is an error with which kvctrl itself has refused events.
+type rejection struct {
 	error
 	status int
 }
 
-// refusalStatus returns the HTTP status of a refusal, and 0 for any other error.
-func refusalStatus(err error) int {
-	r, _ := errors.AsType[refusal](err)
+// rejectionStatus returns the HTTP status of a refusal, and 0 for any other error.
+func rejectionStatus(err error) int {
+	r, _ := errors.AsType[rejection](err)
 	return r.status
 }
 
-// isRefusal tells kvctrl's refusals from the errors of a proxy or a TLS listener, which use the same statuses.
-func isRefusal(status int, body []byte) bool {
+// isRejection tells kvctrl's refusals from the errors of a proxy or a TLS listener, which use the same statuses.
+func isRejection(status int, body []byte) bool {
 	switch status {
 	case http.StatusUnauthorized: // A proxy may check the keys on kvctrl's behalf.
 		return true

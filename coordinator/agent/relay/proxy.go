@@ -47,7 +47,7 @@ func (s *replicaSet) RoundTrip(req *http.Request) (*http.Response, error) {
 	case isRegistrationOrHeartbeat(req):
 		s.keys.remember(c) // Unverified events from before a restart may be waiting for it.
 	case lendsKey && c != anonymous && err == nil && resp.StatusCode == http.StatusUnauthorized:
-		s.confirmRefusal(req.Context(), c) // The next request then gets another key.
+		s.confirmRejection(req.Context(), c) // The next request then gets another key.
 	}
 	return resp, err
 }

@@ -14,8 +14,8 @@ import (
 const (
 	// rebalanceInterval is the average time between two attempts to return to the home replica.
 	rebalanceInterval = 15 * time.Second
-	// reconnectEvery is the number of those intervals after which a load balancer gets to choose again.
-	reconnectEvery = 4
+	// reconnectInterval is the number of those intervals after which a load balancer gets to choose again.
+	reconnectInterval = 4
 )
 
 // rebalance keeps the relays of a fleet spread across the replicas, until ctx ends.
@@ -25,7 +25,7 @@ func (s *replicaSet) rebalance(ctx context.Context) {
 		if list.preferred.Load() != list.home && s.isHomeReady(ctx, list) {
 			list.preferred.Store(list.home)
 		}
-		if !list.hasMembers && round%reconnectEvery == 0 {
+		if !list.hasMembers && round%reconnectInterval == 0 {
 			s.closeIdleConnections()
 		}
 	}

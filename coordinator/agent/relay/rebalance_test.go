@@ -65,7 +65,7 @@ func TestRebalance_ReconnectsOnlyThroughALoadBalancer(t *testing.T) {
 			r.replicas.transport = transport
 			r.replicas.setLearned(members)
 			go r.replicas.rebalance(t.Context())
-			time.Sleep(2 * reconnectEvery * rebalanceInterval)
+			time.Sleep(2 * reconnectInterval * rebalanceInterval)
 			if got, want := transport.closes.Load() > 0, members == nil; got != want {
 				t.Errorf("members %v: got a reconnection %t, want %t", members, got, want)
 			}

@@ -142,7 +142,7 @@ func New(o Options) (*Relay, error) {
 	}
 	return &Relay{
 		Options: o, replicas: newReplicaSet(urls, o.Key, o.ReloadTLS), startedAt: time.Now(),
-		logLimit: loglimit.Limiter{Every: time.Minute, Max: 2},
+		logLimit: loglimit.Limiter{Interval: time.Minute, Max: 2},
 	}, nil
 }
 

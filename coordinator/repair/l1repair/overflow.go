@@ -64,7 +64,7 @@ func (r *repair) readDrops(t *plan.Task, server directory.Server) (int64, error)
 		r.drops.retries = metricsRetries
 		return read.Counters.DroppedEvents, nil
 	}
-	if failure := plan.FailureOf(read.Err); failure == plan.Refused || failure == plan.BadAnswer {
+	if failure := plan.FailureOf(read.Err); failure == plan.Rejected || failure == plan.BadResponse {
 		if r.drops.retries == 0 {
 			return r.drops.value, nil
 		}

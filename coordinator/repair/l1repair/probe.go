@@ -22,13 +22,13 @@ const (
 
 // chunkRef identifies a chunk with the keys of all its ranks and object groups.
 type chunkRef struct {
-	chunks.Space
+	chunks.Namespace
 	worldSize int64
 	hash      string // raw bytes
 }
 
 func chunkOf(key *chunks.Key) chunkRef {
-	return chunkRef{Space: key.Space(), worldSize: key.Rank >> 24 & 0xff, hash: string(key.Hash)}
+	return chunkRef{Namespace: key.Namespace(), worldSize: key.Rank >> 24 & 0xff, hash: string(key.Hash)}
 }
 
 func compareChunks(a, b chunkRef) int {
@@ -75,7 +75,7 @@ func (r *repair) probeSurvivors(t *plan.Task, server directory.Server, inferred 
 			r.restartTracker()
 			return err
 		case err != nil:
-			unverified.setProbed(last, plan.FailureOf(err) == plan.Refused)
+			unverified.setProbed(last, plan.FailureOf(err) == plan.Rejected)
 			return fmt.Errorf("cannot verify a cached prompt with a prefetch: %w", err)
 		case found:
 			unverified.setFound(chain, r.Now())

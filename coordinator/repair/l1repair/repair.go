@@ -171,7 +171,7 @@ func (r *repair) addSample(server directory.Server, sample statusSample) {
 		return // The sample may predate the lost events.
 	}
 	r.advanceStream(update)
-	if update.stream.RegistrationID != server.Lease {
+	if update.stream.RegistrationID != server.RegistrationID {
 		r.restartTracker() // The sample may be from another server at the previous address.
 		return
 	}

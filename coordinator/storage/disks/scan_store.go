@@ -47,7 +47,7 @@ func (s Scans) storeStep(pool directory.Pool, r diskscan.Request) (response disk
 
 	// Until the server has reported its location, its pool may be that of its previous process.
 	server, _ := d.Server(r.Instance)
-	response.Unsettled = own.Registration != server.Lease
+	response.Unsettled = own.Registration != server.RegistrationID
 	if !response.Unsettled && (report.Confirmed || r.Repeats) {
 		if response, err = s.recordStore(pool, r); err != nil || response.Moved {
 			return response, err

@@ -74,7 +74,7 @@ func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) 
 		Servers: len(s.Directory.MountingServers(pool)), StoreIDs: true,
 	}
 	own := pools.Record(s.Directory, instance, pool)
-	target.AwaitsID = !own.Observed || own.Registration != server.Lease
+	target.AwaitsID = !own.Observed || own.Registration != server.RegistrationID
 	target.Incomplete = !s.Directory.Scanned(pool) || own.Withheld
 	target.Locating = target.BasePath != "" && s.isLocating(pool)
 	if own.Confirmed && (target.BasePath == "" || target.BasePath == own.Location) {

@@ -73,7 +73,7 @@ func NewTracker(d *directory.Directory, logger hclog.Logger) *Tracker {
 
 // Answered passes in the result of a request that Step has asked for. paths must not be nil unless it has failed.
 func (t *Tracker) Answered(now time.Time, server directory.Server, paths map[string][]string, err error) {
-	a := t.answers[server.Lease]
+	a := t.answers[server.RegistrationID]
 	switch {
 	case a == nil:
 	case err != nil:
@@ -111,12 +111,12 @@ func (t *Tracker) Step(now, clusterTime time.Time) (entries [][]byte, ask []dire
 // not respond cannot starve the others.
 func (t *Tracker) nextRequests(now time.Time) (ask []directory.Server) {
 	for _, server := range t.unanswered {
-		if !now.Before(t.answers[server.Lease].at) {
+		if !now.Before(t.answers[server.RegistrationID].at) {
 			ask = append(ask, server)
 		}
 	}
 	slices.SortStableFunc(ask, func(a, b directory.Server) int {
-		return cmp.Compare(t.answers[a.Lease].failures, t.answers[b.Lease].failures)
+		return cmp.Compare(t.answers[a.RegistrationID].failures, t.answers[b.RegistrationID].failures)
 	})
 	return ask[:min(len(ask), maxRequests)]
 }
@@ -188,8 +188,8 @@ func (p *pass) visitRegistered() {
 		if len(unrecorded) == 0 && !needsStores {
 			continue
 		}
-		a := cmp.Or(p.answers[server.Lease], &answer{})
-		answers[server.Lease] = a
+		a := cmp.Or(p.answers[server.RegistrationID], &answer{})
+		answers[server.RegistrationID] = a
 		mayHavePredecessor := func(pool directory.Pool) bool { return len(p.byHost[host{server.IP, pool.Backend}]) > 0 }
 		switch {
 		case a.paths != nil:
@@ -211,7 +211,7 @@ func (p *pass) unrecordedDisks(server directory.Server) (unrecorded []directory.
 	for _, backend := range p.directory.Adapters(server.ID) {
 		pool := directory.Pool{Instance: server.ID, Backend: backend}
 		known, found := p.disks[pool]
-		isRecorded := found && known.RegistrationID == server.Lease
+		isRecorded := found && known.RegistrationID == server.RegistrationID
 		if _, mounts := p.directory.MountingServer(server.ID, pool); mounts && !isRecorded {
 			unrecorded = append(unrecorded, pool)
 		}
@@ -223,7 +223,7 @@ func (p *pass) unrecordedDisks(server directory.Server) (unrecorded []directory.
 // predecessors. A server that returns under its own ID keeps its own index, wherever it runs now.
 func (p *pass) locate(server directory.Server, pool directory.Pool, a *answer) {
 	disk := directory.Disk{
-		Pool: pool, RegistrationID: server.Lease, IP: server.IP, HTTPPort: server.HTTPPort,
+		Pool: pool, RegistrationID: server.RegistrationID, IP: server.IP, HTTPPort: server.HTTPPort,
 	}
 	if l2type.Of(pool.Backend).Scannable {
 		disk.Path = joinPaths(a.paths[pool.Backend])

@@ -23,7 +23,7 @@ func plannerWithLocalDisks(servers int) *planner {
 	d := &directory.Directory{}
 	for i := range servers {
 		id := fmt.Sprint("mp-", i)
-		d.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 1, Lease: uint64(i + 1)}, 0)
+		d.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 1, RegistrationID: uint64(i + 1)}, 0)
 		d.Apply(&directory.Batch{
 			Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: 1,
 			Type:     directory.Store,
@@ -52,7 +52,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 				var peak time.Duration
 				for i := uint64(1); ctx.Err() == nil; i++ {
 					began := time.Now()
-					d.Register(directory.Registration{ID: "mp-1", Lease: directory.MaxServers + i}, 0)
+					d.Register(directory.Registration{ID: "mp-1", RegistrationID: directory.MaxServers + i}, 0)
 					d.Server("mp-2")
 					peak = max(peak, time.Since(began))
 					time.Sleep(100 * time.Microsecond)

@@ -45,21 +45,22 @@ func (p *planner) duplicates(g *goal) (repeated int64, ok bool) {
 func (p *planner) countRepeatedBytes(g *goal, stores *pools.Comparer) (repeated int64) {
 	table := p.Directory.Chunks()
 	var entry chunks.Entry
-	table.WalkIn(func(s chunks.Space) bool { return s.Salt == g.salt }, func(h *chunks.Holder, key chunks.Key) bool {
-		pool := directory.PoolOf(h)
-		if h.Tier != chunks.L2 || !table.Find(key, &entry) {
+	table.WalkIn(func(s chunks.Namespace) bool { return s.Salt == g.salt },
+		func(h *chunks.Holder, key chunks.Key) bool {
+			pool := directory.PoolOf(h)
+			if h.Tier != chunks.L2 || !table.Find(key, &entry) {
+				return !p.stopping()
+			}
+			copies := slices.DeleteFunc(entry.Placements, func(c chunks.Placement) bool {
+				return c.Tier != chunks.L2 || g.pools[directory.PoolOf(&c.Holder)] == 0
+			})
+			i := slices.IndexFunc(copies, func(c chunks.Placement) bool { return directory.PoolOf(&c.Holder) == pool })
+			countsInstead := func(other chunks.Placement) bool { return repeats(stores, copies[i], other) }
+			if i >= 0 && slices.ContainsFunc(copies, countsInstead) {
+				repeated += copies[i].Size
+			}
 			return !p.stopping()
-		}
-		copies := slices.DeleteFunc(entry.Placements, func(c chunks.Placement) bool {
-			return c.Tier != chunks.L2 || g.pools[directory.PoolOf(&c.Holder)] == 0
 		})
-		i := slices.IndexFunc(copies, func(c chunks.Placement) bool { return directory.PoolOf(&c.Holder) == pool })
-		countsInstead := func(other chunks.Placement) bool { return repeats(stores, copies[i], other) }
-		if i >= 0 && slices.ContainsFunc(copies, countsInstead) {
-			repeated += copies[i].Size
-		}
-		return !p.stopping()
-	})
 	return repeated
 }
 

@@ -34,8 +34,8 @@ type Env struct {
 	Directory *directory.Directory
 	Logger    hclog.Logger
 
-	// Every is the interval between two checks of quotas and idle times.
-	Every time.Duration
+	// Interval is the interval between two checks of quotas and idle times.
+	Interval time.Duration
 	// Ratio is the fraction of a tenant's copies that one round evicts. A tenant with a quota of 0 loses all.
 	Ratio float64
 	// Watermark is the fraction of its quota at which a tenant's eviction starts.
@@ -168,7 +168,7 @@ func New(env Env) plan.Planner {
 // run makes a pass whenever quotas or limits are due.
 func (p *planner) run(t *plan.Task) {
 	// The time of the last eviction comes from another machine's clock, so the whole wait starts now.
-	delay := p.Every
+	delay := p.Interval
 	if p.Inherited {
 		delay = max(delay, reportTimeout)
 	}
@@ -187,7 +187,7 @@ func (p *planner) run(t *plan.Task) {
 			t.Go(func(t *plan.Task) { p.runRound(t, r) })
 		}
 		if checksAll {
-			p.nextCheck = p.Now().Add(p.Every)
+			p.nextCheck = p.Now().Add(p.Interval)
 			if p.OnPass != nil {
 				p.OnPass()
 			}

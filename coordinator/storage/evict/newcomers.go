@@ -28,7 +28,7 @@ func (p *planner) patience(pool directory.Pool) (longest time.Duration) {
 	now, _ := p.ClusterTime(p.Now())
 	for _, server := range servers {
 		a := pools.Record(p.Directory, server.ID, pool)
-		isLocated := a.Registration == server.Lease
+		isLocated := a.Registration == server.RegistrationID
 		wasNeverLocated := a.Registration == 0
 		hasReportedID := isLocated && a.Observed
 		isNew := now.Sub(time.UnixMicro(int64(server.At))) < newcomerTime

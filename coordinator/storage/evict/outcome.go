@@ -50,7 +50,8 @@ type runningAdapter struct {
 
 func (p *planner) adapterOf(server directory.Server, backend string) runningAdapter {
 	adapter := l2adapter.Adapter{Server: server.ID, Backend: backend}
-	return runningAdapter{Adapter: adapter, registration: server.Lease, incarnation: p.Directory.Incarnation(server.ID)}
+	return runningAdapter{Adapter: adapter, registration: server.RegistrationID,
+		incarnation: p.Directory.Incarnation(server.ID)}
 }
 
 // recordRequests updates the suspensions of adapters with a round whose requests have returned. Victims that were not

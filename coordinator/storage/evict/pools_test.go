@@ -164,7 +164,7 @@ func TestEvict_ReasonsDoNotAddUp(t *testing.T) {
 	s.storeEach(0, 100)
 	f.Run(reportTime)
 	f.Directory().SetDefaultQuota(90 * chunkBytes)
-	f.ConfigureEviction(func(env *evict.Env) { env.Policy, env.Every = limitOf(90), evict.LimitInterval })
+	f.ConfigureEviction(func(env *evict.Env) { env.Policy, env.Interval = limitOf(90), evict.LimitInterval })
 	f.Run(time.Minute)
 	if s.disk.Len() != 80 || s.report().Evicted.Quota.Keys != 20 {
 		t.Errorf("got %d files and %+v, want only the quota's 20 evictions", s.disk.Len(), s.report())

@@ -19,6 +19,6 @@ func deletingPurges(d *directory.Directory) purges {
 }
 
 func (p purges) match(u topology.Usage) bool {
-	space := chunks.Space{Model: u.Model, Salt: u.Salt}
+	space := chunks.Namespace{Model: u.Model, Salt: u.Salt}
 	return slices.ContainsFunc(p, func(j directory.Job) bool { return j.Purge.Matches(space) })
 }

@@ -68,7 +68,7 @@ func (p *planner) countEvictions() {
 	for id, v := range p.inFlight {
 		if v.pool.Has(table, v.Key, &scratch) {
 			if server, mounts := p.Directory.MountingServer(v.deleter.ID, v.pool); mounts &&
-				server.Lease != v.deleter.Lease {
+				server.RegistrationID != v.deleter.RegistrationID {
 				delete(p.inFlight, id)
 				p.queues.putBack(&v)
 			}

@@ -199,14 +199,14 @@ type candidateChunk struct {
 // way around, because servers report a prompt from its beginning.
 func (s *selection) evictionOrder(rows []candidateRow) []*candidateChunk {
 	type chunkID struct {
-		chunks.Space
+		chunks.Namespace
 		hash string
 	}
 	byID := make(map[chunkID]*candidateChunk, len(rows))
 	chunkOfRow := make([]*candidateChunk, len(rows))
 	for i := range rows {
 		key := &rows[i].victims[0].Key
-		id := chunkID{Space: key.Space(), hash: string(key.Hash)}
+		id := chunkID{Namespace: key.Namespace(), hash: string(key.Hash)}
 		chunk := byID[id]
 		if chunk == nil {
 			chunk = &candidateChunk{}
@@ -226,7 +226,7 @@ func (s *selection) evictionOrder(rows []candidateRow) []*candidateChunk {
 			order = append(order, chunk)
 			key := &chunk.rows[0].victims[0].Key
 			info, _ := prefixes.Lookup(key.Hash)
-			chunk = byID[chunkID{Space: key.Space(), hash: string(info.Parent)}]
+			chunk = byID[chunkID{Namespace: key.Namespace(), hash: string(info.Parent)}]
 		}
 		slices.Reverse(order[start:])
 	}

@@ -21,7 +21,7 @@ func IsLocated(d *directory.Directory, server directory.Server) bool {
 	layout := d.Layout()
 	return !slices.ContainsFunc(d.ServerAdapters(server.ID), func(adapter topology.Adapter) bool {
 		a, _ := layout.Find(adapter)
-		return a.Registration != server.Lease
+		return a.Registration != server.RegistrationID
 	})
 }
 
@@ -56,7 +56,7 @@ func Locate(d *directory.Directory, reports []Report) topology.Update {
 	l.inheritBuckets(recorded)
 	for _, report := range reports {
 		for _, adapter := range d.ServerAdapters(report.Server.ID) {
-			if l.find(adapter).Registration != report.Server.Lease {
+			if l.find(adapter).Registration != report.Server.RegistrationID {
 				l.attach(adapter, report)
 			}
 		}
@@ -125,7 +125,7 @@ func (l *locator) inheritBuckets(recorded []topology.Attachment) {
 		users := l.base.Users(a)
 		i := slices.IndexFunc(users, func(heir topology.Attachment) bool {
 			server, registered := l.directory.Server(heir.Server)
-			return registered && server.Lease == heir.Registration && !areSplit(a, heir)
+			return registered && server.RegistrationID == heir.Registration && !areSplit(a, heir)
 		})
 		if i >= 0 && remaining == nil {
 			remaining, _ = remainingPools(l.directory)
@@ -142,7 +142,7 @@ func (l *locator) attach(adapter topology.Adapter, report Report) {
 	previous := l.find(adapter)
 	locations := report.Locations[adapter.Type]
 	a := previous
-	a.Registration = report.Server.Lease
+	a.Registration = report.Server.RegistrationID
 	a.Count = int64(len(locations))
 	if a.Store != "" {
 		a.Observed = false
@@ -224,7 +224,7 @@ func (l *locator) mayBeRenamed(previous topology.Attachment, location string) bo
 		return backend == previous.Backend
 	}
 	return !slices.ContainsFunc(l.directory.MountingServers(Of(previous)), func(server directory.Server) bool {
-		return l.find(adapterOf(server.ID, Of(previous))).Registration == server.Lease
+		return l.find(adapterOf(server.ID, Of(previous))).Registration == server.RegistrationID
 	})
 }
 

@@ -20,11 +20,11 @@ type Throttles struct {
 type throttle struct {
 	until time.Time
 	next  time.Time // when the next command may pass
-	// latest is from the leader's latest refusal, and refusedSize is the size of that body.
-	latest      share.Throttle
-	refusedSize int
-	minSize     int  // Shorter bodies are exempt.
-	hasRefused  bool // since until was set
+	// latest is from the leader's latest refusal, and rejectedSize is the size of that body.
+	latest       share.Throttle
+	rejectedSize int
+	minSize      int  // Shorter bodies are exempt.
+	hasRejected  bool // since until was set
 }
 
 // isOver reports whether the throttle has ended. One that has refused commands is loosened instead, as long as they
@@ -33,7 +33,7 @@ func (t *throttle) isOver(now time.Time) bool {
 	if now.Before(t.until) {
 		return false
 	}
-	return !t.hasRefused || now.Sub(t.until) >= t.latest.Duration
+	return !t.hasRejected || now.Sub(t.until) >= t.latest.Duration
 }
 
 // loosen doubles the rate for another period.
@@ -41,7 +41,7 @@ func (t *throttle) loosen(now time.Time) {
 	t.until = now.Add(t.latest.Duration)
 	t.next = now
 	t.latest.Interval /= 2
-	t.hasRefused = false
+	t.hasRejected = false
 }
 
 // interval returns the time in which the queue gains room for a command.
@@ -49,7 +49,7 @@ func (t *throttle) interval(c Command) time.Duration {
 	if !t.latest.IsByLength {
 		return t.latest.Interval
 	}
-	return time.Duration(float64(t.latest.Interval) * float64(c.size) / float64(t.refusedSize))
+	return time.Duration(float64(t.latest.Interval) * float64(c.size) / float64(t.rejectedSize))
 }
 
 // Verdict is the result of Throttles.Check.
@@ -60,8 +60,8 @@ const (
 	Unthrottled Verdict = iota
 	// Passed means that the queue has probably gained room for the command.
 	Passed
-	// Refused means that it has not.
-	Refused
+	// Rejected means that it has not.
+	Rejected
 )
 
 // Record notes that the leader has refused a command. Each refusal delays the next command further, so replicas that
@@ -86,11 +86,11 @@ func (t *Throttles) Record(c Command, leader share.Throttle) {
 	leader.Duration = min(leader.Duration, share.MaxThrottle)
 	delay := max(current.next.Sub(now), 0) + leader.Interval
 	*current = throttle{
-		until:       now.Add(leader.Duration),
-		next:        now.Add(min(delay, leader.Duration)),
-		latest:      leader,
-		refusedSize: c.size,
-		minSize:     min(current.minSize, minSize),
+		until:        now.Add(leader.Duration),
+		next:         now.Add(min(delay, leader.Duration)),
+		latest:       leader,
+		rejectedSize: c.size,
+		minSize:      min(current.minSize, minSize),
 	}
 }
 
@@ -119,8 +119,8 @@ func (t *Throttles) Check(c Command) (Verdict, share.Throttle) {
 		current.loosen(now)
 	}
 	if now.Before(current.next) {
-		current.hasRefused = true
-		return Refused, share.Throttle{
+		current.hasRejected = true
+		return Rejected, share.Throttle{
 			Duration:   current.latest.Duration,
 			Interval:   current.interval(c),
 			IsByLength: current.minSize > 0,

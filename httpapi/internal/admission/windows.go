@@ -184,8 +184,8 @@ func (w *window) recordMiss(t *Ticket, now time.Time) {
 	w.maxTimeout = max(w.maxTimeout, t.timeout)
 }
 
-// FollowsRefusal reports whether the queue's previous command was refused. It is false for a nil ticket.
-func (t *Ticket) FollowsRefusal() bool { return t != nil && t.followsRefusal }
+// FollowsRejection reports whether the queue's previous command was refused. It is false for a nil ticket.
+func (t *Ticket) FollowsRejection() bool { return t != nil && t.followsRefusal }
 
 // Return ends the command. The outcome must not be Open. A nil ticket is ignored.
 func (t *Ticket) Return(outcome Outcome) {

@@ -21,7 +21,7 @@ func TestReportAddresses(t *testing.T) {
 		return func(r *registry.Registry) { r.UpdateAddressHints(w, func(h *registry.AddressHints) { *h = hints }) }
 	}
 	hearA := func(r *registry.Registry) {
-		r.ApplyLivenessReport(registry.LivenessReport{At: at, Heard: []registry.Heard{{WorkerRef: a, Any: at}}})
+		r.ApplyLivenessReport(registry.LivenessReport{At: at, LastSeen: []registry.LastSeen{{WorkerRef: a, Any: at}}})
 	}
 	failClearOfB := func(r *registry.Registry) {
 		r.BeginTerm(registry.TermBegin{Term: 1, At: at})

@@ -71,7 +71,7 @@ func workerProblem(w registry.WorkerInfo, now time.Time) problem.Finding {
 			"not registered, so it receives no commands, and the chunks it stored earlier are not indexed")
 	case w.Liveness != registry.Alive:
 		return found(problem.WorkerSuspect,
-			"no heartbeat or event for "+replica.Ago(now.Sub(time.UnixMicro(int64(w.LastHeard)))))
+			"no heartbeat or event for "+replica.Ago(now.Sub(time.UnixMicro(int64(w.LastSeen)))))
 	case w.SyncState == registry.SyncUnrepaired:
 		return found(problem.Unrepaired, "a full sync cannot be requested, because none of its heartbeats has arrived")
 	case w.SyncFailures > 0:

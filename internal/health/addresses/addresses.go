@@ -131,5 +131,5 @@ func HasReplaced(successor, other *registry.Claim) bool {
 
 // IsAliveAfter reports whether a worker is known to have been running after the given time.
 func IsAliveAfter(c *registry.Claim, t registry.Micros) bool {
-	return max(c.LastEvent, c.LastHeard-contactError) > t
+	return max(c.LastEvent, c.LastSeen-contactError) > t
 }

@@ -30,8 +30,8 @@ func (f *fleet) register(name, ip string, port int64, peerURL string) {
 
 func (f *fleet) hear(name string) {
 	f.now += minute
-	heard := registry.Heard{WorkerRef: ref(name), Any: f.now}
-	f.ApplyLivenessReport(registry.LivenessReport{At: f.now, Heard: []registry.Heard{heard}})
+	heard := registry.LastSeen{WorkerRef: ref(name), Any: f.now}
+	f.ApplyLivenessReport(registry.LivenessReport{At: f.now, LastSeen: []registry.LastSeen{heard}})
 }
 
 // run applies a script, whose steps are separated by semicolons. A step is one of:

@@ -87,7 +87,7 @@ func (s *revivalScenario) reportAlive(engine registry.WorkerRef, suspectAfter re
 	s.reg.ApplyLivenessReport(registry.LivenessReport{
 		At:           s.now,
 		SuspectAfter: suspectAfter,
-		Heard:        []registry.Heard{{WorkerRef: engine, Any: s.now, Heartbeat: s.now}},
+		LastSeen:     []registry.LastSeen{{WorkerRef: engine, Any: s.now, Heartbeat: s.now}},
 	})
 }
 

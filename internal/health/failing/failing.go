@@ -77,7 +77,7 @@ type second struct {
 	at                int64 // in Unix seconds
 	succeeded, failed int32
 	busy              int32 // those of the failed commands that were refused, or never got their turn
-	hasRefused        bool
+	hasRejected       bool
 }
 
 // Succeeded records a command that has succeeded.
@@ -102,11 +102,11 @@ func (t *Tracker) Expired(member string, now time.Time) {
 	t.record(member, now, recordBusy)
 }
 
-// Refused records that a command was not accepted, because too many were open.
-func (t *Tracker) Refused(member string, now time.Time) {
+// Rejected records that a command was not accepted, because too many were open.
+func (t *Tracker) Rejected(member string, now time.Time) {
 	t.record(member, now, func(h *history, s *second) {
 		recordBusy(h, s)
-		s.hasRefused = true
+		s.hasRejected = true
 	})
 }
 
@@ -239,7 +239,7 @@ func sum(seconds []second) totals {
 		t.succeeded += int(s.succeeded)
 		t.failed += int(s.failed)
 		t.busy += int(s.busy)
-		if s.hasRefused {
+		if s.hasRejected {
 			t.refusingSeconds++
 		}
 	}

@@ -31,7 +31,7 @@ func (l load) run(tracker *Tracker, start time.Time) (end time.Time) {
 			tracker.Expired("a", now)
 		}
 		for range l.refused {
-			tracker.Refused("a", now)
+			tracker.Rejected("a", now)
 		}
 	}
 	return start.Add(time.Duration(l.seconds) * time.Second)
@@ -91,7 +91,7 @@ func TestFindings(t *testing.T) {
 func TestTracker_ForgetsIdleMembers(t *testing.T) {
 	var tracker Tracker
 	now := time.Unix(1_800_000_000, 0)
-	tracker.Refused("gone", now)
+	tracker.Rejected("gone", now)
 	tracker.Succeeded("a", now.Add(2*time.Hour))
 	if got := len(tracker.members); got != 1 {
 		t.Errorf("got %d members, want 1", got)

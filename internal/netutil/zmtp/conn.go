@@ -52,7 +52,7 @@ type conn struct {
 	ended    bool          // nothing more is sent
 }
 
-func (c *conn) heard() { c.silence.Store(0) }
+func (c *conn) markSeen() { c.silence.Store(0) }
 
 // handleCommand responds to a PING, and ignores all other commands.
 func (c *conn) handleCommand(cmd []byte) {
@@ -140,7 +140,7 @@ func (c *conn) sendPing() bool {
 		return true
 	}
 	if c.busy.Load() {
-		c.heard()
+		c.markSeen()
 	}
 	if c.silence.Add(1) > maxSilence {
 		return false

@@ -223,7 +223,7 @@ func (s *Socket) read(c *conn) error {
 		if err != nil {
 			return err
 		}
-		c.heard()
+		c.markSeen()
 		if f.command() {
 			c.handleCommand(f.body)
 			continue

@@ -18,8 +18,8 @@ const (
 	// Reserve is what every writer other than the Raft log leaves free on a replica's file system.
 	Reserve = ReplicaMinimum + 16<<20
 
-	// checkEvery is how many bytes a Guard lets through between two checks.
-	checkEvery = 1 << 20
+	// checkInterval is how many bytes a Guard lets through between two checks.
+	checkInterval = 1 << 20
 	// largeFileSystem is the size from which giving up the reserve costs a writer little.
 	largeFileSystem = 2 << 30
 	// maxNeighbors limits the entries of one directory that ReserveAt examines.
@@ -64,7 +64,7 @@ type Guard struct {
 
 func (g *Guard) Write(p []byte) (int, error) {
 	g.unchecked += len(p)
-	if g.unchecked > checkEvery {
+	if g.unchecked > checkInterval {
 		g.unchecked = 0
 		err := Check(g.Path, int64(len(p)), g.Reserve)
 		if err != nil && g.MakeRoom != nil {

@@ -11,7 +11,7 @@ import (
 
 func TestGuard(t *testing.T) {
 	g := &Guard{Writer: io.Discard, Path: t.TempDir(), Reserve: 1 << 60}
-	block := make([]byte, checkEvery)
+	block := make([]byte, checkInterval)
 	if _, err := g.Write(block); err != nil {
 		t.Errorf("the first MiB: %v", err)
 	}

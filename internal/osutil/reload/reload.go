@@ -20,7 +20,7 @@ import (
 //
 // Concurrency: any goroutine.
 type Value[T any] struct {
-	Every time.Duration // minimum interval between two checks of the files; 0 checks on every Get
+	Interval time.Duration // minimum interval between two checks of the files; 0 checks on every Get
 
 	readVersion func() version
 	load        func(version) (T, error)
@@ -85,7 +85,7 @@ func (v *Value[T]) open() (err error) {
 func (v *Value[T]) Get() T {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.Every > 0 && time.Since(v.looked) < v.Every {
+	if v.Interval > 0 && time.Since(v.looked) < v.Interval {
 		return v.value
 	}
 	now := v.readVersion()

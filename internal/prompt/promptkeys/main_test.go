@@ -61,7 +61,7 @@ func (f fleet) apply(c cached, evict bool) {
 	if evict {
 		o.Evict = bytes.Repeat([]byte{0xff}, (len(o.Keys)+7)/8)
 	}
-	if res := f.ApplyOps(o); res.Unknown || res.Refused != "" || len(o.Keys) == 0 {
+	if res := f.ApplyOps(o); res.Unknown || res.Rejected != "" || len(o.Keys) == 0 {
 		f.t.Fatalf("%s stores %d keys: %+v", c.instance, len(o.Keys), res)
 	}
 }

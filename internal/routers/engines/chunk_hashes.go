@@ -67,7 +67,7 @@ func (idx *index) recordChunks(b *block, tokens []uint32) {
 			if progress.lastChunkHash == "" {
 				return
 			}
-			idx.counts.Texts++
+			idx.counts.LearnedChunks++
 			pending = pending[idx.chunkSize:]
 		}
 		progress.trailingTokens = pending

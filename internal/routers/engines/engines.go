@@ -20,9 +20,9 @@ type Options struct {
 	// Memory is the approximate size limit of the index in bytes. Above the limit, the least recently stored blocks are
 	// evicted. The default is DefaultMemory.
 	Memory int64
-	// Texts receives the token IDs of the LMCache chunks that the engines compute. If Texts is nil, the index does not
-	// track chunks.
-	Texts PrefixStore
+	// Tokens receives the token IDs of the LMCache chunks that the engines compute. If Tokens is nil, the index does
+	// not track chunks.
+	Tokens PrefixStore
 	// Changed is called with a pod's address when routers need a resync of the pod: the engine has restarted, cleared
 	// its cache or been removed, or has started to publish a tier other than the GPU. Changed must not block.
 	Changed func(pod string)
@@ -83,7 +83,7 @@ func newWithTransport(o Options, t transport) (*Engines, error) {
 		log:           o.Log,
 		requestResync: o.Changed,
 		modelLearned:  o.ModelLearned,
-		index:         newIndex(o.Memory, o.Texts),
+		index:         newIndex(o.Memory, o.Tokens),
 		pods:          map[string]*pod{},
 	}
 	if o.File == "" {

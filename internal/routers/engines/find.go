@@ -78,7 +78,7 @@ func (idx *index) rankPrefix(p *pod, streamIndex int, q *routers.Query, l *looku
 }
 
 // HasOnGPU reports whether any rank of a pod has the end of an LMCache chunk in GPU memory. vLLM evicts a prompt from
-// its end, so the rank then has the chunk's whole prefix. The result is always false without Options.Texts.
+// its end, so the rank then has the chunk's whole prefix. The result is always false without Options.Tokens.
 func (e *Engines) HasOnGPU(pod string, chunk routers.EngineChunk) bool {
 	idx := e.index
 	idx.mu.RLock()

@@ -67,7 +67,8 @@ func (f *testFleet) publish(c *rankCache, events ...kvevents.Event) {
 func (f *testFleet) report(server string, eventType directory.EventType, salt string, hashes []byte) {
 	f.seqs[server]++
 	if f.seqs[server] == 1 {
-		f.directory.Register(directory.Registration{ID: server, IP: "h", HTTPPort: 1, Lease: uint64(len(f.seqs))}, 0)
+		f.directory.Register(directory.Registration{ID: server, IP: "h", HTTPPort: 1,
+			RegistrationID: uint64(len(f.seqs))}, 0)
 	}
 	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Salt: salt, Width: hashBytes}, 1)[0]
 	batch := directory.Batch{

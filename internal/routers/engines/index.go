@@ -46,7 +46,7 @@ type index struct {
 	// connectorBlockSize is the block size of the latest event for the connector tier, or 0 if there was none.
 	connectorBlockSize int
 
-	counts Counts
+	counts Counters
 }
 
 // rankCache is the index's view of the caches of one data-parallel rank of an engine.

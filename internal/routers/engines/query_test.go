@@ -268,7 +268,7 @@ func TestQuery_ConnectorEventsOfRemovedServerDoNotCount(t *testing.T) {
 func TestQuery_ConnectorEventsCountForRegisteredServerWithoutReports(t *testing.T) {
 	f, prompt := newTestFleet(t, testChunkSize), tokenRange(1, testChunkSize)
 	f.report("mp", directory.Store, noSalt, f.hasher.Hashes(nil, tokenRange(100, testChunkSize)))
-	f.directory.Register(directory.Registration{ID: "silent-mp", IP: "h", HTTPPort: 2, Lease: 99}, 0)
+	f.directory.Register(directory.Registration{ID: "silent-mp", IP: "h", HTTPPort: 2, RegistrationID: 99}, 0)
 	f.publish(f.addSingleRank("e:1", "silent-mp"), f.connectorEvent(prompt))
 	f.wantPrefixes("only another server reports", "e:1", prompt, noSalt, cached{cpu: 8})
 }

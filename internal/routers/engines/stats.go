@@ -6,8 +6,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
 
-// Counts holds the counters of an Engines. They start at 0 in New and only increase.
-type Counts struct {
+// Counters holds the counters of an Engines. They start at 0 in New and only increase.
+type Counters struct {
 	// Stored, Removed and Cleared count the BlockStored, BlockRemoved and AllBlocksCleared events that were received.
 	Stored, Removed, Cleared uint64
 	// Senseless counts the events that were skipped because they could not be decoded.
@@ -25,13 +25,13 @@ type Counts struct {
 	Restarts uint64
 	// Forgotten counts the blocks that were evicted because the index had reached Options.Memory.
 	Forgotten uint64
-	// Texts counts the LMCache chunks whose token IDs were passed to the PrefixStore.
-	Texts uint64
+	// LearnedChunks counts the LMCache chunks whose token IDs were passed to the PrefixStore.
+	LearnedChunks uint64
 }
 
 // Stats is a snapshot of the counters and gauges of an Engines.
 type Stats struct {
-	Counts
+	Counters
 	// Processes is the number of event streams, one per data-parallel rank of each engine.
 	Processes int
 	// Connected is the number of event streams that are currently connected.
@@ -49,7 +49,7 @@ func (e *Engines) Stats() Stats {
 	idx := e.index
 	idx.mu.RLock()
 	defer idx.mu.RUnlock()
-	stats := Stats{Counts: idx.counts, Blocks: len(idx.blocks), Copies: idx.numCopies, Bytes: idx.estimatedBytes()}
+	stats := Stats{Counters: idx.counts, Blocks: len(idx.blocks), Copies: idx.numCopies, Bytes: idx.estimatedBytes()}
 	for _, p := range e.pods {
 		for _, s := range p.streams {
 			stats.Processes++
@@ -107,6 +107,6 @@ func (e *Engines) Metrics() prometheus.Collector {
 			func(s Stats) float64 { return float64(s.Forgotten) }),
 		unlabeled("kvctrl_engine_events_texts_total",
 			"Number of cache chunks whose token IDs were obtained from the KV events of vLLM engines.",
-			scrape.Counter, func(s Stats) float64 { return float64(s.Texts) }),
+			scrape.Counter, func(s Stats) float64 { return float64(s.LearnedChunks) }),
 	})
 }

@@ -142,14 +142,14 @@ func (b *batch) loadTokens(load tree.TokenLoader) {
 	omitted := map[routers.ChunkID]bool{}
 	for i := range b.items {
 		item := &b.items[i]
-		if item.Stored == 0 || item.Text.Len() > 0 || b.group.requestModel(item.Model) == "" {
+		if item.Stored == 0 || item.Tokens.Len() > 0 || b.group.requestModel(item.Model) == "" {
 			continue
 		}
 		id := routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Hash}
 		if !omitted[routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Parent}] {
-			item.Text, _ = load(id)
+			item.Tokens, _ = load(id)
 		}
-		if item.Text.Len() != item.Blocks*b.group.blockSize {
+		if item.Tokens.Len() != item.Blocks*b.group.blockSize {
 			item.Stored = 0
 			omitted[id] = true
 		}

@@ -34,7 +34,7 @@ func BenchmarkLeader(b *testing.B) {
 	})
 	next := func(i int) routers.Chunk {
 		c := chunk(fmt.Sprint("prompt", i/32, "-"), i%32, on("s1", routers.CPU))
-		c.Text = routers.PackedTokens{Packed: packedTokens, Width: 4}
+		c.Tokens = routers.PackedTokens{Packed: packedTokens, Width: 4}
 		return c
 	}
 	const perTick = 10

@@ -41,14 +41,14 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		// The prompt has three blocks: two in its first chunk, and one in its second.
 		copies := []routers.Copy{{Server: "s", Tiers: routers.CPU}}
 		first := routers.Chunk{
-			ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: blocksFrom(0, 16000), Copies: copies,
+			ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Tokens: blocksFrom(0, 16000), Copies: copies,
 		}
 		second := routers.Chunk{
-			ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1", Text: blocksFrom(32000), Copies: copies,
+			ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1", Tokens: blocksFrom(32000), Copies: copies,
 		}
 		source.update(first, second)
 		// The tree must load the second chunk's token IDs from the source.
-		second.Text = routers.PackedTokens{}
+		second.Tokens = routers.PackedTokens{}
 		second.NumTokens = 16
 		tr.Update([]routers.Chunk{second, first})
 

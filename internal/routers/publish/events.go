@@ -83,7 +83,7 @@ func (b *eventBuilder) addHashes(item *tree.Item, index int) {
 func (b *eventBuilder) addStores(item *tree.Item, index, blockSize int) {
 	firstToken := len(b.tokens)
 	firstHash := len(b.hashes)
-	b.tokens = item.Text.Append(b.tokens)
+	b.tokens = item.Tokens.Append(b.tokens)
 	b.addHashes(item, index)
 	stored := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: item.Salt,
 		Tokens: slices.Clip(b.tokens[firstToken:]), Hashes: slices.Clip(b.hashes[firstHash:])}

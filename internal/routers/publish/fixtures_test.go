@@ -51,7 +51,7 @@ func (s *fakeSource) follow(ctx context.Context, update func([]routers.Chunk)) e
 func (s *fakeSource) FollowPlacements(ctx context.Context, update func([]routers.Chunk)) error {
 	return s.follow(ctx, func(chunks []routers.Chunk) {
 		for i := range chunks {
-			chunks[i].NumTokens, chunks[i].Text = chunks[i].Text.Len(), routers.PackedTokens{}
+			chunks[i].NumTokens, chunks[i].Tokens = chunks[i].Tokens.Len(), routers.PackedTokens{}
 		}
 		update(chunks)
 	})
@@ -74,7 +74,7 @@ func (s *fakeSource) update(chunks ...routers.Chunk) {
 	defer s.mu.Unlock()
 	s.updates = append(s.updates, chunks...)
 	for _, c := range chunks {
-		s.tokens[c.ChunkID] = c.Text
+		s.tokens[c.ChunkID] = c.Tokens
 	}
 	close(s.changed)
 	s.changed = make(chan struct{})
@@ -83,9 +83,9 @@ func (s *fakeSource) update(chunks ...routers.Chunk) {
 // chunk returns the i-th chunk of a prompt, with 32 tokens. As an update, a chunk without copies is a removal.
 func chunk(prompt string, i int, copies ...routers.Copy) routers.Chunk {
 	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "llama", Hash: prompt + strconv.Itoa(i)},
-		Text: routers.PackedTokens{Packed: make([]byte, 32), Width: 1}, Copies: copies}
-	for k := range c.Text.Packed {
-		c.Text.Packed[k] = byte(i + k)
+		Tokens: routers.PackedTokens{Packed: make([]byte, 32), Width: 1}, Copies: copies}
+	for k := range c.Tokens.Packed {
+		c.Tokens.Packed[k] = byte(i + k)
 	}
 	if i > 0 {
 		c.Parent = prompt + strconv.Itoa(i-1)

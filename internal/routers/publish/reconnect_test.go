@@ -42,7 +42,7 @@ func TestInbound_NewRouterGetsManySmallChunks(t *testing.T) {
 	var chunks []routers.Chunk
 	for i := range 2100 {
 		chunks = append(chunks, chunk("a", i, on("s1", routers.CPU|routers.Disk)))
-		chunks[i].Text.Packed = chunks[i].Text.Packed[:16]
+		chunks[i].Tokens.Packed = chunks[i].Tokens.Packed[:16]
 	}
 	source.update(chunks...)
 	o := Options{Source: source, Map: newFakeMap(mapWithPort(""))}

@@ -178,7 +178,7 @@ func (r *fakeRouter) await(want chunksByTopic) {
 			if wanted[topic] == nil {
 				wanted[topic] = map[block]int{}
 			}
-			for _, h := range appendDerivedHashes(nil, model, c.Salt, c.Hash, 0, c.Text.Len()/r.blockSize) {
+			for _, h := range appendDerivedHashes(nil, model, c.Salt, c.Hash, 0, c.Tokens.Len()/r.blockSize) {
 				tiers := c.Copies[0].Tiers
 				if !r.inbound { // outbound connections get only the best tier
 					tiers &= -tiers // keeps the lowest bit

@@ -56,7 +56,7 @@ func TestBatchCache_StaysBoundedDuringFullResync(t *testing.T) {
 	var chunks []routers.Chunk
 	for i := range 3 * maxCachedTokens / chunkSize {
 		c := chunk(fmt.Sprint("prompt", i, "-"), 0, on("s1", routers.CPU))
-		c.Text = text
+		c.Tokens = text
 		chunks = append(chunks, c)
 	}
 	source.update(chunks...)

@@ -45,13 +45,13 @@ func newCoordinator(o Options) *coordinator {
 
 func (c *coordinator) close() { c.http.CloseIdleConnections() }
 
-// refusal is an answer with an error status.
-type refusal struct {
+// rejection is an answer with an error status.
+type rejection struct {
 	status int
 	text   string
 }
 
-func (r *refusal) Error() string { return fmt.Sprintf("%d %s", r.status, r.text) }
+func (r *rejection) Error() string { return fmt.Sprintf("%d %s", r.status, r.text) }
 
 // call is fetch without the response body.
 func (c *coordinator) call(ctx context.Context, method, path string, body []byte) error {
@@ -77,7 +77,7 @@ func (c *coordinator) fetchWithin(
 		response, err := c.send(ctx, method, strings.TrimSuffix(c.urls[n], "/")+path, body)
 		var dial *net.OpError
 		unreachable := errors.As(err, &dial) && dial.Op == "dial"
-		responseLost := err != nil && ctx.Err() == nil && !errors.As(err, new(*refusal))
+		responseLost := err != nil && ctx.Err() == nil && !errors.As(err, new(*rejection))
 		shouldRetry := unreachable || (responseLost && c.retryLost)
 		if !shouldRetry {
 			return response, err
@@ -109,7 +109,7 @@ func (c *coordinator) send(ctx context.Context, method, target string, body []by
 		return nil, err
 	}
 	if resp.StatusCode/100 != 2 {
-		return nil, &refusal{resp.StatusCode, strings.TrimSpace(string(response))}
+		return nil, &rejection{resp.StatusCode, strings.TrimSpace(string(response))}
 	}
 	return response, nil
 }

@@ -153,7 +153,7 @@ func (s *Server) join(ctx context.Context) error {
 			err = s.coord.call(ctx, http.MethodPut, "/config/chunk-size",
 				fmt.Appendf(nil, `{"chunk_size":%d}`, s.opts.ChunkSize))
 		}
-		var refused *refusal
+		var refused *rejection
 		switch {
 		case err == nil:
 			return nil
@@ -207,7 +207,7 @@ func (s *Server) keepRegistered(loop, requests context.Context) {
 			continue
 		}
 		err := s.coord.call(requests, http.MethodPut, "/instances/"+url.PathEscape(s.opts.ID)+"/heartbeat", nil)
-		var refused *refusal
+		var refused *rejection
 		switch {
 		case err == nil:
 			s.mu.Lock()

@@ -44,9 +44,9 @@ type Options struct {
 	// pluginwire. 0 is an unmodified engine.
 	Plugin int64
 
-	// HeartbeatEvery is the time between heartbeats; 0 means none, which is LMCache's
-	// default. HeartbeatDelay is the time before the first one; default HeartbeatEvery.
-	HeartbeatEvery, HeartbeatDelay time.Duration
+	// HeartbeatInterval is the time between heartbeats; 0 means none, which is LMCache's
+	// default. HeartbeatDelay is the time before the first one; default HeartbeatInterval.
+	HeartbeatInterval, HeartbeatDelay time.Duration
 
 	// Capacity is how many chunks each location holds. 0: no limit.
 	Capacity int
@@ -65,9 +65,9 @@ type Options struct {
 	// MaxQueued is how many operations may be queued before Store blocks. LMCache has no
 	// limit. Default 1 000 000.
 	MaxQueued int
-	// AnswerTimeout is how long to wait for the controller's answer. Default 30s.
-	AnswerTimeout time.Duration
-	// RegisterTimeout replaces AnswerTimeout for the registration, which is never repeated. Default AnswerTimeout.
+	// ResponseTimeout is how long to wait for the controller's answer. Default 30s.
+	ResponseTimeout time.Duration
+	// RegisterTimeout replaces ResponseTimeout for the registration, which is never repeated. Default ResponseTimeout.
 	RegisterTimeout time.Duration
 
 	Sync SyncOptions
@@ -115,9 +115,9 @@ func (o Options) withDefaults() Options {
 	o.BatchOps = cmp.Or(o.BatchOps, 50)
 	o.BatchDelay = cmp.Or(o.BatchDelay, 10*time.Millisecond)
 	o.MaxQueued = cmp.Or(o.MaxQueued, 1_000_000)
-	o.AnswerTimeout = cmp.Or(o.AnswerTimeout, 30*time.Second)
-	o.RegisterTimeout = cmp.Or(o.RegisterTimeout, o.AnswerTimeout)
-	o.HeartbeatDelay = cmp.Or(o.HeartbeatDelay, o.HeartbeatEvery)
+	o.ResponseTimeout = cmp.Or(o.ResponseTimeout, 30*time.Second)
+	o.RegisterTimeout = cmp.Or(o.RegisterTimeout, o.ResponseTimeout)
+	o.HeartbeatDelay = cmp.Or(o.HeartbeatDelay, o.HeartbeatInterval)
 	o.Sync.Delay = cmp.Or(o.Sync.Delay, 5*time.Second)
 	o.Sync.Poll = cmp.Or(o.Sync.Poll, 5*time.Second)
 	o.Sync.Pause = cmp.Or(o.Sync.Pause, 5*time.Millisecond)

@@ -427,7 +427,7 @@ func TestWorker_FullSyncAfterALoss(t *testing.T) {
 	c := startController(t)
 	var sentBatches sync.Map
 	w := c.worker("a", func(o *simworker.Options) {
-		o.HeartbeatEvery, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond
+		o.HeartbeatInterval, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond
 		o.BatchOps = 1                       // Each event is sent in its own message.
 		o.Sync.Lose = func(batch int) bool { // Batch 1 is lost the first time, so the controller asks for it again.
 			_, before := sentBatches.LoadOrStore(batch, true)
@@ -454,7 +454,7 @@ func TestWorker_FullSyncAfterALoss(t *testing.T) {
 func TestWorker_KnownAgainByItsHeartbeat(t *testing.T) {
 	c := startController(t)
 	w := c.worker("a", func(o *simworker.Options) {
-		o.HeartbeatEvery, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond
+		o.HeartbeatInterval, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond
 	})
 	w.Store(tokens(0, 10*256))
 	c.awaitIndex(w)
@@ -466,7 +466,7 @@ func TestWorker_KnownAgainByItsHeartbeat(t *testing.T) {
 func TestWorker_StaysDeregisteredAfterStopHeartbeats(t *testing.T) {
 	c := startController(t)
 	w := c.worker("a", func(o *simworker.Options) {
-		o.HeartbeatEvery, o.HeartbeatDelay = time.Microsecond, time.Microsecond
+		o.HeartbeatInterval, o.HeartbeatDelay = time.Microsecond, time.Microsecond
 	})
 	eventually(t, "a heartbeat is answered", func() bool { return w.Stats().Heartbeats > 0 })
 	w.StopHeartbeats()
@@ -524,7 +524,7 @@ func TestFleet_Run(t *testing.T) {
 	c := startController(t)
 	f, err := simworker.NewFleet(simworker.FleetOptions{Instances: 2, Seed: 1, Parallel: 2,
 		Endpoints: []simworker.Endpoint{c.endpoint()},
-		Worker:    simworker.Options{ChunkSize: 16, HeartbeatEvery: 5 * time.Millisecond, Sync: quickSync}})
+		Worker:    simworker.Options{ChunkSize: 16, HeartbeatInterval: 5 * time.Millisecond, Sync: quickSync}})
 	testutil.Must(t, err)
 	testutil.Must(t, f.Start(context.Background()))
 	ctx, cancel := context.WithCancel(context.Background())
@@ -559,7 +559,7 @@ func TestWorker_NobodyAnswers(t *testing.T) {
 	testutil.Must(t, err)
 	defer l.Close()
 	w, err := simworker.New(simworker.Options{Instance: "a", Pull: l.Addr().String(), Reply: l.Addr().String(),
-		AnswerTimeout: 50 * time.Millisecond})
+		ResponseTimeout: 50 * time.Millisecond})
 	testutil.Must(t, err)
 	if err := w.Start(context.Background()); err == nil {
 		t.Error("Start() = nil without a response, want an error")

@@ -143,7 +143,7 @@ func (w *Worker) open() error {
 		}
 	}
 	w.store = newStore(w.opts.Capacity, keep, w.send.operation)
-	w.requester = &requester{zctx: w.zctx, url: w.opts.Reply, timeout: w.opts.AnswerTimeout}
+	w.requester = &requester{zctx: w.zctx, url: w.opts.Reply, timeout: w.opts.ResponseTimeout}
 	if !w.opts.Deaf {
 		w.commands, err = zmtp.Listen(zmtp.Router, "tcp", net.JoinHostPort(w.opts.IP, strconv.Itoa(w.port)), maxCommand)
 		if err != nil {
@@ -180,7 +180,7 @@ func (w *Worker) register(ctx context.Context) error {
 			w.mu.Unlock()
 		}
 	}
-	if w.HeartbeatURL() == "" || w.opts.HeartbeatEvery <= 0 {
+	if w.HeartbeatURL() == "" || w.opts.HeartbeatInterval <= 0 {
 		return nil
 	}
 	w.heartbeats.Add(1)
@@ -200,9 +200,9 @@ func (w *Worker) StopHeartbeats() {
 
 // sendHeartbeats sends heartbeats until ctx ends or StopHeartbeats is called. The Worker owns the goroutine.
 func (w *Worker) sendHeartbeats(ctx context.Context) error {
-	client := &requester{zctx: w.zctx, url: w.HeartbeatURL(), timeout: w.opts.AnswerTimeout}
+	client := &requester{zctx: w.zctx, url: w.HeartbeatURL(), timeout: w.opts.ResponseTimeout}
 	defer client.close()
-	for wait := w.opts.HeartbeatDelay; backoff.Sleep(ctx, wait); wait = w.opts.HeartbeatEvery {
+	for wait := w.opts.HeartbeatDelay; backoff.Sleep(ctx, wait); wait = w.opts.HeartbeatInterval {
 		if w.heartbeatsStopped.Load() {
 			break
 		}

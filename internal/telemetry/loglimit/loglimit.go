@@ -14,8 +14,8 @@ const ElectionTime = 5 * time.Second
 //
 // Concurrency: safe for concurrent use.
 type Limiter struct {
-	// Every is the length of an interval, which begins with its first message.
-	Every time.Duration
+	// Interval is the length of an interval, which begins with its first message.
+	Interval time.Duration
 	// Burst is the number of messages about one subject that an interval allows. The default is 1.
 	Burst int
 	// Max limits the number of tracked subjects, because untrusted clients can influence the subjects. All further
@@ -28,7 +28,7 @@ type Limiter struct {
 
 // ForRoutineCommands returns the limiter for the messages about commands that a router may send at every request. Its
 // burst leaves those of an operator or a script complete.
-func ForRoutineCommands() *Limiter { return &Limiter{Every: 10 * time.Minute, Burst: 100, Max: 64} }
+func ForRoutineCommands() *Limiter { return &Limiter{Interval: 10 * time.Minute, Burst: 100, Max: 64} }
 
 // subjectState is the rate limit state of one subject.
 type subjectState struct {
@@ -48,7 +48,7 @@ func (l *Limiter) Due(subject string, now time.Time) (suppressed int, ok bool) {
 	s := l.subjects[subject]
 	if s == nil && len(l.subjects) >= l.Max {
 		for name, old := range l.subjects {
-			if now.Sub(old.began) >= l.Every {
+			if now.Sub(old.began) >= l.Interval {
 				delete(l.subjects, name)
 			}
 		}
@@ -64,10 +64,10 @@ func (l *Limiter) Due(subject string, now time.Time) (suppressed int, ok bool) {
 		}
 		l.subjects[subject] = &subjectState{began: now, logged: 1}
 		return 0, true
-	case now.Sub(s.began) < l.Every && s.logged < l.Burst:
+	case now.Sub(s.began) < l.Interval && s.logged < l.Burst:
 		s.logged++
 		return 0, true
-	case now.Sub(s.began) < l.Every:
+	case now.Sub(s.began) < l.Interval:
 		s.suppressed++
 		return 0, false
 	}

@@ -15,7 +15,7 @@ type message struct {
 }
 
 func TestLimiter(t *testing.T) {
-	l := Limiter{Every: time.Minute, Max: 100}
+	l := Limiter{Interval: time.Minute, Max: 100}
 	start := time.Unix(1000, 0)
 	check := func(m message) {
 		t.Helper()
@@ -48,7 +48,7 @@ func TestLimiter(t *testing.T) {
 // Of one message per second, the first three of each minute are logged. The last message begins a third minute, and
 // reports the suppressed messages of the second.
 func TestLimiter_Burst(t *testing.T) {
-	l := Limiter{Every: time.Minute, Burst: 3, Max: 1}
+	l := Limiter{Interval: time.Minute, Burst: 3, Max: 1}
 	var logged, suppressed int
 	for second := range int64(121) {
 		if n, ok := l.Due("a", time.Unix(second, 0)); ok {

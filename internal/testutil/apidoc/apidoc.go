@@ -104,9 +104,9 @@ func (d *Document) Operation(each string) *Operation {
 	return d.Paths[path][strings.ToLower(method)]
 }
 
-// Answer validates a response to a documented operation. The status and the content type must be documented, a JSON
+// Response validates a response to a documented operation. The status and the content type must be documented, a JSON
 // body must satisfy its schema, and every field of the body must be documented.
-func (d *Document) Answer(method, path string, status int, contentType string, body []byte) error {
+func (d *Document) Response(method, path string, status int, contentType string, body []byte) error {
 	op := d.Paths[path][strings.ToLower(method)]
 	if op == nil {
 		return fmt.Errorf("%s %s is not documented", method, path)

@@ -32,7 +32,7 @@ func TestAnswer_EnforcesSchemaAndRejectsUndocumentedFields(t *testing.T) {
 		{name: "undocumented field", body: `{"count":1,"extra":1}`},
 		{name: "undocumented nested field", body: `{"count":1,"owner":{"server":"a","extra":1}}`},
 	} {
-		err := doc.Answer("GET", "/items/{id}", 200, "application/json", []byte(c.body))
+		err := doc.Response("GET", "/items/{id}", 200, "application/json", []byte(c.body))
 		if (err == nil) != c.valid {
 			t.Errorf("%s: got error %v, want valid=%t", c.name, err, c.valid)
 		}

@@ -133,7 +133,7 @@ func normalize(info registry.WorkerInfo) registry.WorkerInfo {
 func (w *Worker) info() registry.WorkerInfo {
 	info := registry.WorkerInfo{
 		WorkerRef: w.ref, IP: w.ip, Port: w.port, PeerInitURL: w.peerURL,
-		Registered: w.registeredAt, LastHeartbeat: w.lastHeartbeat, LastHeard: w.lastSeen,
+		Registered: w.registeredAt, LastHeartbeat: w.lastHeartbeat, LastSeen: w.lastSeen,
 		Beats: w.sendsHeartbeats, Unregistered: w.knownOnlyByEvents(), Liveness: registry.Alive, Stores: w.stores(),
 		SyncState: w.syncState(), SyncFailures: w.syncFailures, SyncFailed: w.syncFailedAt,
 	}

@@ -81,7 +81,7 @@ func (m *Model) AcceptBatch(id registry.SessionID, number uint64) bool {
 // ApplyLivenessReport records when workers were last seen, advances the time, and applies all timeouts.
 func (m *Model) ApplyLivenessReport(report registry.LivenessReport) {
 	m.advanceTime(report.At)
-	for _, contact := range report.Heard {
+	for _, contact := range report.LastSeen {
 		if w := m.Worker(contact.WorkerRef); w != nil {
 			w.lastSeen = max(w.lastSeen, contact.Any)
 			w.suspect = false

@@ -176,7 +176,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	defer context.AfterFunc(serversCtx, cancel)()
 	options.URL = advertisedURL(c, p.addr)
 	options.LeaderTasks = p.supervisedTasks()
-	options.Sidecars = p.directory.Prefixes()
+	options.Companions = p.directory.Prefixes()
 	err := p.node.Start(opening, options)
 	if err != nil {
 		endServers()

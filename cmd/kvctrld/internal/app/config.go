@@ -88,9 +88,9 @@ type Access struct {
 
 // Backup configures scheduled backups.
 type Backup struct {
-	Dir   string        // "" disables scheduled backups
-	Every time.Duration // interval between backups
-	Keep  int           // number of backups to retain
+	Dir      string        // "" disables scheduled backups
+	Interval time.Duration // interval between backups
+	Keep     int           // number of backups to retain
 }
 
 // apiKeys returns the API keys that the REST ports accept. LMCache's controller requires none, even if the environment

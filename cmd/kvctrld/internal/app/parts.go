@@ -45,7 +45,7 @@ import (
 // addAccess creates the authenticator and the rate limiter of the REST ports.
 func (p *process) addAccess() (err error) {
 	log := p.log.Named("access")
-	logLimit := &loglimit.Limiter{Every: time.Minute, Max: 4}
+	logLimit := &loglimit.Limiter{Interval: time.Minute, Max: 4}
 	p.access, err = access.New(access.Options{
 		File: p.Access.AuthFile,
 		Keys: p.apiKeys(),
@@ -73,11 +73,11 @@ func (p *process) addAccess() (err error) {
 func (p *process) addBackups() error {
 	b := p.Backup
 	s := &backup.Schedule{
-		Dir: b.Dir, Every: b.Every, Keep: b.Keep, DataDir: p.DataDir, Node: p.node, Logger: p.log.Named("backup"),
+		Dir: b.Dir, Interval: b.Interval, Keep: b.Keep, DataDir: p.DataDir, Node: p.node, Logger: p.log.Named("backup"),
 	}
 	p.backups = s
 	if s.Dir == "" {
-		s.Every = 0
+		s.Interval = 0
 	} else {
 		p.serve = append(p.serve, s.Serve)
 	}
@@ -102,7 +102,7 @@ func (p *process) addRouters() error {
 	}
 	servers, err := feed.New(feed.Options{
 		Directory: p.directory, HashAlgorithm: p.Coordinator.HashAlgorithm, ChunkSize: int(p.Coordinator.ChunkSize),
-		TextMemory: p.Coordinator.TokenMemory,
+		TokenMemory: p.Coordinator.TokenMemory,
 	})
 	if err != nil {
 		return Error{err}
@@ -126,7 +126,7 @@ func (p *process) addRouters() error {
 	resync := func(string) {}
 	if p.Routers.Engines != "" || pods != nil {
 		e, err := engines.New(engines.Options{
-			File: p.Routers.Engines, Pods: enginesOf(pods), Texts: servers,
+			File: p.Routers.Engines, Pods: enginesOf(pods), Tokens: servers,
 			Changed: func(pod string) { resync(pod) }, ModelLearned: func() { resync("") },
 			Log: p.log.Named("engines"),
 		})
@@ -252,7 +252,7 @@ func (p *process) addController() error {
 	var session registry.SessionID
 	rand.Read(session[:])
 	options := ingest.Options{
-		Submitter: p.node, Leader: p.node, State: p.state, Whole: p.node.CaughtUp(), Session: session,
+		Submitter: p.node, Leader: p.node, State: p.state, CaughtUp: p.node.CaughtUp(), Session: session,
 		Host: p.Host, PullPorts: zmqPorts(p.PullPorts), ReplyPort: p.ReplyPort, HeartbeatPort: p.HeartbeatPort,
 		AdvertiseHost: p.AdvertiseHost, MaxSyncs: p.MaxSyncs, Clock: p.node.Clock(), Logger: p.log.Named("ingest"),
 	}
@@ -318,7 +318,8 @@ func (p *process) addController() error {
 	p.tasks = append(p.tasks, exec.LeaderTasks()...)
 	p.tasks = append(p.tasks,
 		ingest.LivenessTask(ingest.LivenessOptions{
-			Log: p.node, State: p.state, Heard: workers.TakeHeard, PutBack: workers.PutBackHeard, Gone: workers.Gone,
+			Log: p.node, State: p.state, TakeLastSeen: workers.TakeLastSeen, PutBack: workers.PutBackLastSeen,
+			Gone:                workers.Gone,
 			HealthCheckInterval: p.HealthCheckInterval, WorkerTimeout: p.WorkerTimeout, SyncTimeout: p.SyncTimeout,
 			Expired: workers.CountExpired, Clock: p.node.Clock(), Logger: p.log.Named("lease"),
 		}))
@@ -342,7 +343,7 @@ func NewDirectory(c coordinator.Coordinator) *directory.Directory {
 
 // unindexedChunkLogger returns a rate-limited function that logs that the directory has not indexed chunks with tags.
 func unindexedChunkLogger(log hclog.Logger) func(*chunks.Family, string) {
-	logLimit := &loglimit.Limiter{Every: time.Minute, Max: 4}
+	logLimit := &loglimit.Limiter{Interval: time.Minute, Max: 4}
 	return func(f *chunks.Family, why string) {
 		if more, due := logLimit.Due(why, time.Now()); due {
 			log.Warn("cannot index chunks whose cache keys have tags; lookups will miss these chunks", "reason", why,

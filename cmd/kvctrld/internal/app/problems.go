@@ -25,7 +25,7 @@ const (
 // schedule retries it within seconds.
 func backupProblems(stats backup.Stats) []problem.Finding {
 	switch {
-	case stats.Running > max(stats.Every, minBackupStall):
+	case stats.Running > max(stats.Interval, minBackupStall):
 		return []problem.Finding{problem.BackupsFailing.Newf("has been writing a scheduled backup for %s",
 			replica.Ago(stats.Running)).WithAdvice("check that the volume of its --backup-dir responds")}
 	case stats.ConsecutiveFailures > 1:

@@ -24,11 +24,11 @@ func TestBackupProblems(t *testing.T) {
 		isReported bool
 	}{
 		"disabled":                 {backup.Stats{}, false},
-		"has recovered":            {backup.Stats{Every: time.Hour, Failures: 9}, false},
-		"failed once":              {backup.Stats{Every: time.Hour, ConsecutiveFailures: 1}, false},
-		"the retry failed too":     {backup.Stats{Every: time.Hour, ConsecutiveFailures: 2}, true},
-		"slower than its interval": {backup.Stats{Every: time.Minute, Running: 5 * time.Minute}, false},
-		"hangs":                    {backup.Stats{Every: time.Minute, Running: time.Hour}, true},
+		"has recovered":            {backup.Stats{Interval: time.Hour, Failures: 9}, false},
+		"failed once":              {backup.Stats{Interval: time.Hour, ConsecutiveFailures: 1}, false},
+		"the retry failed too":     {backup.Stats{Interval: time.Hour, ConsecutiveFailures: 2}, true},
+		"slower than its interval": {backup.Stats{Interval: time.Minute, Running: 5 * time.Minute}, false},
+		"hangs":                    {backup.Stats{Interval: time.Minute, Running: time.Hour}, true},
 	} {
 		if got := backupProblems(tt.stats); (len(got) > 0) != tt.isReported {
 			t.Errorf("%s: got %v, want a report: %t", name, got, tt.isReported)

@@ -17,7 +17,7 @@ import (
 func TestAfterFirstContact_WaitsForARegistrationNotForExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &directory.Directory{}
-		d.Register(directory.Registration{ID: "a", Lease: 1}, 0)
+		d.Register(directory.Registration{ID: "a", RegistrationID: 1}, 0)
 		d.MarkRestored(registry.NewestLevel)
 		var started atomic.Bool
 		task := afterFirstContact(d, hclog.NewNullLogger(), cluster.LeaderTask{
@@ -33,7 +33,7 @@ func TestAfterFirstContact_WaitsForARegistrationNotForExpiry(t *testing.T) {
 		if started.Load() {
 			t.Error("the task started before any server registered, want it to wait")
 		}
-		d.Register(directory.Registration{ID: "a", Lease: 2}, 0)
+		d.Register(directory.Registration{ID: "a", RegistrationID: 2}, 0)
 		time.Sleep(time.Second)
 		if !started.Load() {
 			t.Error("the task did not start after a server registered, want it to run")

@@ -118,8 +118,8 @@ func parsePromptArg(arg string, stdin io.Reader) (prompt tokenids.Prompt, err er
 	if err != nil && promptFileName.MatchString(arg) {
 		return prompt, fmt.Errorf("%w; to read a file, write @%s", err, arg)
 	}
-	if len(prompt.Tokens) > tokenids.Most {
-		return prompt, fmt.Errorf("the prompt has more than %d tokens", tokenids.Most)
+	if len(prompt.Tokens) > tokenids.MaxTokens {
+		return prompt, fmt.Errorf("the prompt has more than %d tokens", tokenids.MaxTokens)
 	}
 	return prompt, err
 }

@@ -75,7 +75,7 @@ func (f tlsFiles) watch(failed func(error)) (current func() *tls.Config, err err
 	if err != nil {
 		return nil, err
 	}
-	config.Every = time.Second
+	config.Interval = time.Second
 	return config.Get, nil
 }
 

@@ -58,7 +58,7 @@ func withExitCode(err error) error {
 	switch {
 	case errors.Is(err, cluster.ErrRemoved):
 		code = exitRemoved
-	case errors.As(err, new(*fsm.RefusedError)):
+	case errors.As(err, new(*fsm.RejectedError)):
 		code = exitEntry
 	case errors.Is(err, cluster.ErrStore), errors.Is(err, cluster.ErrDiskSpace), errors.Is(err, syscall.ENOSPC):
 		code = exitStorage

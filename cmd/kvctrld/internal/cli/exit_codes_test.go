@@ -39,7 +39,7 @@ func TestWithExitCode_MapsEachCauseToItsCode(t *testing.T) {
 			err:  fmt.Errorf("%w: %w", cluster.ErrDataDir, cluster.ErrRemoved),
 			want: exitRemoved,
 		},
-		{name: "entry", err: fmt.Errorf("stopped: %w", &fsm.RefusedError{Index: 7}), want: exitEntry},
+		{name: "entry", err: fmt.Errorf("stopped: %w", &fsm.RejectedError{Index: 7}), want: exitEntry},
 	} {
 		var exit *exitError
 		if err := withExitCode(c.err); !errors.As(err, &exit) || exit.code != c.want {

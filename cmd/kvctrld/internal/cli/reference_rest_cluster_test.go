@@ -109,7 +109,7 @@ func (c *exampleCluster) startServers() {
 func (c *exampleCluster) startEngines() {
 	engines, err := simworker.NewFleet(simworker.FleetOptions{Instances: 2,
 		Endpoints: []simworker.Endpoint{{Pull: c.address(8300), Reply: c.address(8400)}},
-		Worker:    simworker.Options{IP: "127.0.0.1", HeartbeatEvery: time.Second, Plugin: pluginwire.Current}})
+		Worker:    simworker.Options{IP: "127.0.0.1", HeartbeatInterval: time.Second, Plugin: pluginwire.Current}})
 	must(err)
 	must(engines.Start(c.t.Context()))
 	c.t.Cleanup(func() { _ = engines.Stop() })

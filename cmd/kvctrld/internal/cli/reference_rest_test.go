@@ -81,7 +81,7 @@ func (r *restReference) run(c *exampleCluster, examples []example) {
 		}
 		result := c.send(method, target, e.body)
 		check := func(body []byte) error {
-			return validator.Answer(method, path, result.status, result.contentType, body)
+			return validator.Response(method, path, result.status, result.contentType, body)
 		}
 		if err := check(result.body); err != nil || result.status >= 300 {
 			t.Errorf("%s: got %d %.1000s\nwant a success that matches openapi_schemas.json: %v",

@@ -62,7 +62,8 @@ func newAgent() *cobra.Command {
 		},
 	}
 	flags.add(cmd)
-	cmd.Flags().DurationVar(&o.ScanEvery, "scan-every", agent.DefaultScanEvery, "interval between the scans of a disk")
+	cmd.Flags().DurationVar(&o.ScanInterval, "scan-every", agent.DefaultScanInterval,
+		"interval between the scans of a disk")
 	cmd.Flags().StringVar(&o.MetricsAddr, "metrics-listen", "",
 		"address at which to serve only /metrics and /healthz, such as :9310")
 	return cmd

@@ -104,7 +104,7 @@ func newSimulate() *cobra.Command {
 	f.Uint64Var(&fleet.Seed, "seed", 1, "random seed; the same seed stores the same prompts")
 	f.Float64Var(&s.promptsPerSecond, "rate", 20,
 		"prompts stored per second by the whole fleet; 0 for as many as possible, -1 for none")
-	f.DurationVar(&worker.HeartbeatEvery, "heartbeat", time.Second,
+	f.DurationVar(&worker.HeartbeatInterval, "heartbeat", time.Second,
 		"interval between heartbeats; 0 disables heartbeats, which is LMCache's default")
 	f.IntVar(&worker.Capacity, "capacity", 4096,
 		"capacity of each engine's storage backend or each MP server's L1 cache, in chunks; 0 for no limit")
@@ -264,7 +264,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	opts.Ranks = common.Ranks
 	opts.Capacity = common.Worker.Capacity
 	opts.Keep = common.Worker.Keep
-	opts.Heartbeat = common.Worker.HeartbeatEvery
+	opts.Heartbeat = common.Worker.HeartbeatInterval
 	opts.EvictionInterval = -1 // At a high --rate, periodic eviction would drop most stores.
 	if opts.IP == "" && len(opts.Coordinators) > 0 {
 		const anyPort = "9" // Only the host determines the route.

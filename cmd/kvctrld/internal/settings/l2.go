@@ -77,7 +77,7 @@ func loadL2Policy(s *loadState, mp *coordinator.Coordinator, policy l2policy.Pol
 		return
 	}
 	mp.Eviction.Policy = &policy
-	if mp.Eviction.Every == 0 && (policy.Limits != nil || policy.MaxIdle > 0) {
+	if mp.Eviction.Interval == 0 && (policy.Limits != nil || policy.MaxIdle > 0) {
 		s.errorf("l2-limit and l2-max-idle need eviction, but eviction-check-interval is 0 or extra-config disables " +
 			"FleetEvictionController")
 	}

@@ -103,7 +103,7 @@ func mpSettings(c *Config) Group {
 			"pins to import into a new cluster. kvctrl never writes this file"),
 		extraConfigOption,
 
-		setting(&mp.Eviction.Every, "eviction-check-interval", 5*time.Second, "",
+		setting(&mp.Eviction.Interval, "eviction-check-interval", 5*time.Second, "",
 			"interval between checks for tenants over their quota and for idle chunks; 0 disables eviction",
 			nonNegative),
 		setting(&mp.Eviction.Ratio, "eviction-ratio", 0.2, "",
@@ -296,7 +296,7 @@ func applyExtraConfig(mp *coordinator.Coordinator, text string) []error {
 		}
 	}
 	if mp.NoEviction {
-		mp.Eviction.Every = 0
+		mp.Eviction.Interval = 0
 	}
 	return errs
 }

@@ -101,12 +101,12 @@ func TestCoordinator_RejectsInvalidAndUnsupportedValues(t *testing.T) {
 func TestCoordinator_EvictionIsConfigurableAndCanBeDisabled(t *testing.T) {
 	c, err := loadCoordinator(t, nil, "--eviction-ratio", "0.5", "--trigger-watermark", "0.9",
 		"--eviction-check-interval", "7")
-	want := (servers.Eviction{Every: 7 * time.Second, Ratio: 0.5, Watermark: 0.9})
+	want := (servers.Eviction{Interval: 7 * time.Second, Ratio: 0.5, Watermark: 0.9})
 	if err != nil || c.Coordinator.Eviction != want {
 		t.Errorf("got %+v and error %v, want %+v", c.Coordinator.Eviction, err, want)
 	}
 	c, err = loadCoordinator(t, nil, "--extra-config", `{"disabled_controllers":["FleetEvictionController"]}`)
-	if err != nil || !c.Coordinator.NoEviction || c.Coordinator.NoPrefetch || c.Coordinator.Eviction.Every != 0 {
+	if err != nil || !c.Coordinator.NoEviction || c.Coordinator.NoPrefetch || c.Coordinator.Eviction.Interval != 0 {
 		t.Errorf("got %+v and error %v, want only eviction disabled", c.Coordinator, err)
 	}
 }

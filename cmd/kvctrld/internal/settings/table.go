@@ -186,7 +186,7 @@ func backupSettings(c *Config) Group {
 		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups; setting this flag enables scheduled "+
 			"backups. Replicas can share a directory. Each replica deletes only its own backups, never those of "+
 			"another cluster"),
-		setting(&b.Every, "backup-every", time.Hour, "", "interval between scheduled backups",
+		setting(&b.Interval, "backup-every", time.Hour, "", "interval between scheduled backups",
 			atLeast(time.Second)),
 		setting(&b.Keep, "backup-keep", 24, "",
 			"number of scheduled backups to keep in addition to the newest one",

@@ -19,9 +19,9 @@ import (
 	"unicode"
 )
 
-// Most is the maximum number of tokens that a list of numbers and ranges may expand to. The limit far exceeds any
+// MaxTokens is the maximum number of tokens that a list of numbers and ranges may expand to. The limit far exceeds any
 // model's context length, but still fits in a request.
-const Most = 4 << 20
+const MaxTokens = 4 << 20
 
 // promptIDsPattern matches the prompt_token_ids field in a vLLM log line or a printed vLLM object. It does not match
 // stop_token_ids or the token_ids of the completion, which appear in the same text.
@@ -137,8 +137,8 @@ func parseNumbers(text string) ([]int64, error) {
 				return nil, fmt.Errorf("invalid token range %q: want FIRST..LAST", word)
 			}
 		}
-		if last-first >= Most || int64(len(tokens))+last-first+1 > Most {
-			return nil, fmt.Errorf("the prompt has more than %d tokens", Most)
+		if last-first >= MaxTokens || int64(len(tokens))+last-first+1 > MaxTokens {
+			return nil, fmt.Errorf("the prompt has more than %d tokens", MaxTokens)
 		}
 		for t := first; t <= last; t++ {
 			tokens = append(tokens, t)

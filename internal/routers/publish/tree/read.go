@@ -34,8 +34,9 @@ type Item struct {
 	ParentBlocks int
 	// ParentNames holds the block hashes that the tree's BlockHasher computed for the parent, or is nil.
 	ParentNames []uint64
-	// Text holds the chunk's token IDs. If the chunk's update carried none, Text is empty and the reader loads them.
-	Text routers.PackedTokens
+	// Tokens holds the chunk's token IDs. If the chunk's update carried none, Tokens is empty and the reader loads
+	// them.
+	Tokens routers.PackedTokens
 
 	publishedAt uint64 // position of the publication, by which Read sorts items; 0 if the chunk is not published
 }
@@ -157,7 +158,7 @@ func (v *View) itemFor(c changedChunk, resync bool, next uint64, hashes *strings
 		item.Last = c.readerTiers &^ current.tiers
 	}
 	if item.Stored != 0 {
-		item.Text = t.extra(c.node).tokens
+		item.Tokens = t.extra(c.node).tokens
 		if parent := t.at(c.node).parent; parent != 0 {
 			item.Parent = t.appendHash(hashes, parent)
 			item.ParentBlocks = int(t.at(parent).numBlocks)

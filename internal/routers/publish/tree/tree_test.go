@@ -112,7 +112,8 @@ func newFleetModel(r *rand.Rand, chunks int) *fleetModel {
 
 // chunk returns the update that describes a chunk's current state.
 func (f *fleetModel) chunk(hash string) routers.Chunk {
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: f.parents[hash], Text: zeroTokens(32)}
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: f.parents[hash],
+		Tokens: zeroTokens(32)}
 	for server, tiers := range f.copies[hash] {
 		c.Copies = append(c.Copies, routers.Copy{Server: server, Tiers: tiers})
 	}
@@ -297,11 +298,11 @@ func TestStats_ClassifiesUnpublishedCopies(t *testing.T) {
 	}
 	id := func(hash string) routers.ChunkID { return routers.ChunkID{Model: "m", Hash: hash} }
 	tree.Update([]routers.Chunk{
-		{ChunkID: id("1"), Text: zeroTokens(32), Copies: copyOn("a", allTiers)},
-		{ChunkID: id("2"), Text: zeroTokens(32), Parent: "1", Copies: copyOn("a", routers.CPU)},
-		{ChunkID: id("4"), Text: zeroTokens(32), Parent: "3", Copies: copyOn("a", routers.CPU)},
-		{ChunkID: id("5"), Text: zeroTokens(32), Copies: copyOn("b", routers.CPU)},
-		{ChunkID: id("6"), Text: zeroTokens(33), Copies: copyOn("a", routers.CPU)},
+		{ChunkID: id("1"), Tokens: zeroTokens(32), Copies: copyOn("a", allTiers)},
+		{ChunkID: id("2"), Tokens: zeroTokens(32), Parent: "1", Copies: copyOn("a", routers.CPU)},
+		{ChunkID: id("4"), Tokens: zeroTokens(32), Parent: "3", Copies: copyOn("a", routers.CPU)},
+		{ChunkID: id("5"), Tokens: zeroTokens(32), Copies: copyOn("b", routers.CPU)},
+		{ChunkID: id("6"), Tokens: zeroTokens(33), Copies: copyOn("a", routers.CPU)},
 	})
 	if got, want := tree.Stats(), (Stats{Chunks: 5, Odd: 1, Told: 2, Broken: 2, Alone: 1}); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
@@ -313,7 +314,7 @@ func TestAdvanceEpoch_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
 	v := NewView("a", allTiers, everyTier)
 	tree.Open(v)
 	tree.epoch -= 2 // The counter wraps around while the removal is retained.
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: zeroTokens(32),
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Tokens: zeroTokens(32),
 		Copies: []routers.Copy{{Server: "a", Tiers: allTiers}}}
 	tree.Update([]routers.Chunk{c})
 	c.Copies = nil
@@ -340,7 +341,7 @@ func BenchmarkUpdate(b *testing.B) {
 			tree.Open(v)
 			chunk := func(i int) routers.Chunk { // prompts of 32 chunks
 				c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
-					Text: routers.PackedTokens{Packed: benchmarkTokens, Width: 2}}
+					Tokens: routers.PackedTokens{Packed: benchmarkTokens, Width: 2}}
 				if i%32 > 0 {
 					c.Parent = strconv.Itoa(i - 1)
 				}
@@ -374,12 +375,12 @@ var benchmarkTokens = make([]byte, 512)
 
 func TestUpdate_ReplacesRetainedTokenIDs(t *testing.T) {
 	tree := New(testBlockSize, nil)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: zeroTokens(16),
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Tokens: zeroTokens(16),
 		Copies: []routers.Copy{{Server: "s", Tiers: allTiers}}}
 	tree.Update([]routers.Chunk{c})
-	c.Text = zeroTokens(16)
+	c.Tokens = zeroTokens(16)
 	tree.Update([]routers.Chunk{c})
-	if kept := tree.extra(tree.find(c.ChunkID)).tokens; &kept.Packed[0] != &c.Text.Packed[0] {
+	if kept := tree.extra(tree.find(c.ChunkID)).tokens; &kept.Packed[0] != &c.Tokens.Packed[0] {
 		t.Error("got the token IDs of the first update, want those of the second")
 	}
 }
@@ -391,7 +392,7 @@ func TestUpdate_DiscardsOnlyOldestChangesAtTheLimit(t *testing.T) {
 	tree.maxChanges = 1000
 	tree.Open(v)
 	update := func(hash string, tiers routers.Tiers) {
-		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Text: zeroTokens(16),
+		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Tokens: zeroTokens(16),
 			Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}})
 	}
 	update("a", allTiers)
@@ -416,7 +417,7 @@ func TestUpdate_DiscardsOldChangesOfBusyViewsBeforeNewOnesOfOthers(t *testing.T)
 	tree.Open(NewView("busy", allTiers, everyTier))
 	update := func(server string, hash int, tiers routers.Tiers) {
 		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(hash)},
-			Text: zeroTokens(16), Copies: []routers.Copy{{Server: server, Tiers: tiers}}}})
+			Tokens: zeroTokens(16), Copies: []routers.Copy{{Server: server, Tiers: tiers}}}})
 	}
 	for i := range 100 {
 		update("quiet", i, allTiers)
@@ -442,7 +443,7 @@ func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
 	update := func(copies ...routers.Copy) {
 		for i := range 1000 {
 			tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
-				Text: zeroTokens(256), Copies: copies}})
+				Tokens: zeroTokens(256), Copies: copies}})
 		}
 	}
 	update(routers.Copy{Server: "s", Tiers: allTiers})

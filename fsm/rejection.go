@@ -7,9 +7,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// RefusedError is the result of an entry that this build cannot apply. The FSM stops
+// RejectedError is the result of an entry that this build cannot apply. The FSM stops
 // there: this entry and all later ones stay unapplied.
-type RefusedError struct {
+type RejectedError struct {
 	Index   uint64 // log index; 0 if the entry is not in a log (Check, Decode)
 	Type    Type
 	Version uint8
@@ -18,7 +18,7 @@ type RefusedError struct {
 	advice  string
 }
 
-func (e *RefusedError) Error() string {
+func (e *RejectedError) Error() string {
 	where := "entry"
 	if e.Index != 0 {
 		where = fmt.Sprintf("log entry %d", e.Index)
@@ -43,13 +43,13 @@ const (
 		"directory"
 )
 
-// refuse returns a RefusedError with a formatted reason. Call withEntry on the error to identify the entry.
-func refuse(a advice, format string, args ...any) *RefusedError {
-	return &RefusedError{Unknown: a == unknown, Reason: fmt.Sprintf(format, args...), advice: string(a)}
+// refuse returns a RejectedError with a formatted reason. Call withEntry on the error to identify the entry.
+func refuse(a advice, format string, args ...any) *RejectedError {
+	return &RejectedError{Unknown: a == unknown, Reason: fmt.Sprintf(format, args...), advice: string(a)}
 }
 
 // withEntry records the log index, type and version of the refused entry in e, and returns e.
-func (e *RefusedError) withEntry(index uint64, entry []byte) *RefusedError {
+func (e *RejectedError) withEntry(index uint64, entry []byte) *RejectedError {
 	env := envelopeOf(entry)
 	e.Index = index
 	e.Type = env.typ
@@ -57,8 +57,8 @@ func (e *RefusedError) withEntry(index uint64, entry []byte) *RefusedError {
 	return e
 }
 
-// refusalOf converts the reader's decoding error to a RefusedError. It returns nil if the reader has no error.
-func refusalOf(c *codec.Reader) *RefusedError {
+// rejectionOf converts the reader's decoding error to a RejectedError. It returns nil if the reader has no error.
+func rejectionOf(c *codec.Reader) *RejectedError {
 	switch {
 	case c.Err == nil:
 		return nil
@@ -68,10 +68,10 @@ func refusalOf(c *codec.Reader) *RefusedError {
 	return refuse(damaged, "%v", c.Err)
 }
 
-// Refusal returns the *RefusedError in the result of Apply, or nil if the entry was applied. Any other error in a
+// Rejection returns the *RejectedError in the result of Apply, or nil if the entry was applied. Any other error in a
 // result comes from an entry that was applied.
-func Refusal(result any) error {
-	var refused *RefusedError
+func Rejection(result any) error {
+	var refused *RejectedError
 	if err, ok := result.(error); ok && errors.As(err, &refused) {
 		return refused
 	}

@@ -19,18 +19,18 @@ import (
 
 // The repairs of L2 pools are tested on the simulation, in package heal_test.
 
-// leader is a Healer with the real state machine, in a synctest bubble.
+// leader is a Repairer with the real state machine, in a synctest bubble.
 type leader struct {
-	t      *testing.T
-	dir    *directory.Directory
-	log    *memlog.Log
-	healer *Healer
+	t        *testing.T
+	dir      *directory.Directory
+	log      *memlog.Log
+	repairer *Repairer
 }
 
 func newLeader(t *testing.T, mpServers Servers) *leader {
 	l := &leader{t: t, dir: &directory.Directory{}}
 	l.log = memlog.New(mpfsm.Plane{Directory: l.dir})
-	l.healer = New(Options{Log: l.log, Directory: l.dir, Servers: mpServers})
+	l.repairer = New(Options{Log: l.log, Directory: l.dir, Servers: mpServers})
 	return l
 }
 
@@ -39,7 +39,7 @@ func (l *leader) commit(entry []byte) { l.log.Commit(l.t, entry) }
 // lead runs the repairs until the test ends.
 func (l *leader) lead() {
 	done := make(chan error)
-	go func() { done <- l.healer.runRepairs(l.t.Context(), 1) }()
+	go func() { done <- l.repairer.runRepairs(l.t.Context(), 1) }()
 	l.t.Cleanup(func() {
 		if err := <-done; err != nil {
 			l.t.Error(err)
@@ -65,14 +65,14 @@ func (emptyStores) DiskPaths(context.Context, directory.Server) (map[string][]st
 func (emptyStores) List(_ context.Context, _ directory.Server, adapter, _ string, _ int) (client.Page, error) {
 	time.Sleep(200 * time.Millisecond)
 	if adapter != "s3" {
-		return client.Page{}, &client.Error{Failure: plan.Refused, Why: "does not support listing"}
+		return client.Page{}, &client.Error{Failure: plan.Rejected, Why: "does not support listing"}
 	}
 	return client.Page{Adapter: adapter}, nil
 }
 
 // In a fleet with private disks, unreachable servers do not delay the repair of the others, and the cost is not
 // quadratic in the size of the fleet.
-func TestHealer_LargeFleet(t *testing.T) {
+func TestRepairer_LargeFleet(t *testing.T) {
 	const disks = 2000
 	began := testutil.CPUTime()
 	synctest.Test(t, func(t *testing.T) {
@@ -85,7 +85,8 @@ func TestHealer_LargeFleet(t *testing.T) {
 			} else if i%2 == 0 {
 				unreachable[holder.Instance] = true
 			}
-			l.commit(mpfsm.EncodeRegister(directory.Registration{ID: holder.Instance, Lease: uint64(i + 1)}, 0))
+			l.commit(mpfsm.EncodeRegister(directory.Registration{ID: holder.Instance, RegistrationID: uint64(i + 1)},
+				0))
 			config := directory.Batch{Holder: holder, Seq: 1, Type: directory.Config}
 			l.commit(mpfsm.EncodeReportsAt(l.dir, time.Now(), []directory.Batch{config}))
 		}
@@ -124,8 +125,8 @@ func (hangingServers) List(ctx context.Context, _ directory.Server, _, _ string,
 	return client.Page{}, ctx.Err()
 }
 
-// The Healer sets a deadline on each request itself, and does not rely on the implementation of Servers for that.
-func TestHealer_Deadlines(t *testing.T) {
+// The Repairer sets a deadline on each request itself, and does not rely on the implementation of Servers for that.
+func TestRepairer_Deadlines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()

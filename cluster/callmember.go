@@ -27,8 +27,8 @@ func (n *Node) otherTargets() (targets []peer.Target) {
 	return targets
 }
 
-// AskMember is like AskLeader, but sends the request to the replica with the given ID.
-func (n *Node) AskMember(ctx context.Context, id, path string, body []byte) ([]byte, error) {
+// CallMember is like CallLeader, but sends the request to the replica with the given ID.
+func (n *Node) CallMember(ctx context.Context, id, path string, body []byte) ([]byte, error) {
 	if err := n.enter(); err != nil {
 		return nil, err
 	}

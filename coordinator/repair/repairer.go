@@ -43,7 +43,7 @@ type L1Servers interface {
 	ProbeL1(ctx context.Context, server directory.Server, p plan.Prompt) (foundAll bool, err error)
 }
 
-// Options configure a Healer. Log, Servers and Directory are required.
+// Options configure a Repairer. Log, Servers and Directory are required.
 type Options struct {
 	Log       cluster.Log
 	Servers   Servers
@@ -60,8 +60,8 @@ type Options struct {
 	NoPrefetch bool
 }
 
-// Healer runs the repairs while its replica is the leader.
-type Healer struct {
+// Repairer runs the repairs while its replica is the leader.
+type Repairer struct {
 	opts Options
 	// Passes counts the checks for incomplete L2 pools and their repairs. Only a failed repair is a failed pass.
 	Passes    loopstats.Loop
@@ -69,30 +69,30 @@ type Healer struct {
 	spellings *spelling.Stores
 }
 
-// New returns a Healer, which does nothing until its LeaderTask runs.
-func New(o Options) *Healer {
+// New returns a Repairer, which does nothing until its LeaderTask runs.
+func New(o Options) *Repairer {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	return &Healer{
+	return &Repairer{
 		opts:      o,
 		Passes:    loopstats.Loop{Interval: poolCheckInterval},
-		warnings:  &loglimit.Limiter{Every: time.Minute, Max: 2},
+		warnings:  &loglimit.Limiter{Interval: time.Minute, Max: 2},
 		spellings: &spelling.Stores{},
 	}
 }
 
 // LeaderTask returns the task that the cluster runs on the leader.
-func (h *Healer) LeaderTask() cluster.LeaderTask {
+func (h *Repairer) LeaderTask() cluster.LeaderTask {
 	return cluster.LeaderTask{Name: "healing", Run: h.runRepairs}
 }
 
 // runRepairs runs all repairs for one term. It returns when ctx has ended or the log has stopped, and its goroutines
 // have exited.
-func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
+func (h *Repairer) runRepairs(ctx context.Context, term uint64) error {
 	var tasks panics.Group
 	ctx = tasks.Attach(ctx)
 	defer tasks.Stop()
 
-	adopter := &adopter{Healer: h, claims: map[processID]*streamClaim{}}
+	adopter := &adopter{Repairer: h, claims: map[processID]*streamClaim{}}
 	inbox := l1repair.NewInbox(h.opts.Directory)
 	repairsL1 := h.opts.L1Servers != nil
 	stopObserving := h.opts.Directory.ObserveBatches(
@@ -114,7 +114,7 @@ func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 }
 
 // keepRunning supervises one kind of repair, so that its panic does not make the others start over.
-func (h *Healer) keepRunning(ctx context.Context, name string, run func(context.Context)) {
+func (h *Repairer) keepRunning(ctx context.Context, name string, run func(context.Context)) {
 	_ = h.opts.Panics.Supervise(ctx, h.opts.Logger, name, func(ctx context.Context) error {
 		run(ctx)
 		return nil
@@ -122,7 +122,7 @@ func (h *Healer) keepRunning(ctx context.Context, name string, run func(context.
 }
 
 // commit proposes an entry once, and returns the state machine's result.
-func (h *Healer) commit(ctx context.Context, entry []byte) (result any, err error) {
+func (h *Repairer) commit(ctx context.Context, entry []byte) (result any, err error) {
 	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
 	defer cancel()
 	applied, err := h.opts.Log.Propose(ctx, entry)

@@ -15,15 +15,16 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/repair"
 )
 
-// healer connects the production repair.Healer, which locates and lists stores, to the log and the servers of one term.
-type healer struct{ *leader }
+// repairer connects the production repair.Repairer, which locates and lists stores, to the log and the servers of one
+// term.
+type repairer struct{ *leader }
 
-// startHealer runs a Healer until the returned function is called.
-func (l *leader) startHealer() (stop func()) {
+// startRepairer runs a Repairer until the returned function is called.
+func (l *leader) startRepairer() (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	options := repair.Options{Log: healer{l}, Servers: healer{l}, Directory: l.directory, Logger: l.logger("heal")}
-	if l.w.configureHealer != nil {
-		l.w.configureHealer(&options)
+	options := repair.Options{Log: repairer{l}, Servers: repairer{l}, Directory: l.directory, Logger: l.logger("heal")}
+	if l.w.configureRepairer != nil {
+		l.w.configureRepairer(&options)
 	}
 	h := repair.New(options)
 	term := l.term
@@ -35,7 +36,7 @@ func (l *leader) startHealer() (stop func()) {
 	}
 }
 
-func (h healer) Propose(ctx context.Context, entry []byte) (raftcluster.Applied, error) {
+func (h repairer) Propose(ctx context.Context, entry []byte) (raftcluster.Applied, error) {
 	return callWorld(ctx, h.w.goroutines, "propose "+string(entry), func(respond func(raftcluster.Applied, error)) {
 		if !h.ended {
 			h.propose(entry, func(result any) {
@@ -46,7 +47,7 @@ func (h healer) Propose(ctx context.Context, entry []byte) (raftcluster.Applied,
 }
 
 // ask sends a request that changes nothing on the server.
-func ask[T any](ctx context.Context, h healer, what, id string, handle func(*process) (T, error)) (T, error) {
+func ask[T any](ctx context.Context, h repairer, what, id string, handle func(*process) (T, error)) (T, error) {
 	return callWorld(ctx, h.w.goroutines, what+" "+id, func(respond func(T, error)) {
 		s := h.w.server(id)
 		h.w.after(s.network.between(time.Millisecond, 40*time.Millisecond), func() {
@@ -60,23 +61,23 @@ func ask[T any](ctx context.Context, h healer, what, id string, handle func(*pro
 	})
 }
 
-func (h healer) Adapters(ctx context.Context, of directory.Server) ([]string, error) {
+func (h repairer) Adapters(ctx context.Context, of directory.Server) ([]string, error) {
 	return ask(ctx, h, "adapters", of.ID, func(p *process) ([]string, error) { return p.adapters(), nil })
 }
 
-func (h healer) DiskPaths(ctx context.Context, of directory.Server) (map[string][]string, error) {
+func (h repairer) DiskPaths(ctx context.Context, of directory.Server) (map[string][]string, error) {
 	return ask(ctx, h, "paths", of.ID, func(p *process) (map[string][]string, error) { return p.paths(), nil })
 }
 
-func (h healer) List(ctx context.Context, from directory.Server, adapter, token string,
+func (h repairer) List(ctx context.Context, from directory.Server, adapter, token string,
 	size int) (mpclient.Page, error) {
 	return ask(ctx, h, "list", from.ID, func(p *process) (mpclient.Page, error) {
 		page := mpclient.Page{Adapter: adapter, Shared: p.config.SharedL2}
 		switch {
 		case adapter != p.config.Adapter:
-			return page, &mpclient.Error{Failure: plan.Refused, Why: "no such adapter"}
+			return page, &mpclient.Error{Failure: plan.Rejected, Why: "no such adapter"}
 		case adapter != "s3":
-			return page, &mpclient.Error{Failure: plan.Refused, Why: "does not support listing"}
+			return page, &mpclient.Error{Failure: plan.Rejected, Why: "does not support listing"}
 		}
 		objects := p.l2Files()
 		names := slices.Sorted(maps.Keys(objects))
