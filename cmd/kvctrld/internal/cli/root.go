@@ -1,7 +1,8 @@
 // Package cli implements the commands of kvctrld and their output. The client commands call the REST API. The server
 // commands load their configuration with package settings, and run a replica with package app.
 //
-// cmd/kvctrld/DESIGN.md lists the files and the design decisions.
+// The server commands are in serve*.go, and the client commands in client_*.go, of which client_mp_*.go are for MP
+// servers. client_command.go has what all client commands share. cmd/kvctrld/DESIGN.md explains the design.
 package cli
 
 import (
