@@ -74,7 +74,7 @@ func (n *Node) serveLeaderStatus(context.Context, Identity, struct{}) (leaderSta
 	}, nil
 }
 
-// requestLeaderStatus requests another member's view of the leader. Releases before 0.4 respond with an error.
+// requestLeaderStatus requests another member's view of the leader.
 func (n *Node) requestLeaderStatus(ctx context.Context, member raft.Server) (leaderStatus, error) {
 	var status leaderStatus
 	err := n.port.CallJSON(ctx, n.membership.Target(member), pathLeaderStatus, nil, &status)

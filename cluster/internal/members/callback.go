@@ -20,7 +20,7 @@ type callBackResult struct {
 }
 
 // checkReachableFrom returns an error if this leader has a loopback address that a joining replica cannot reach. A
-// replica that gives no result, as those before 0.13 do, may join.
+// replica that gives no result may join.
 func (m *Membership) checkReachableFrom(ctx context.Context, joining peer.Target) error {
 	addr := m.Identity().PeerAddr
 	if !hasLoopbackHost(addr) || hasLoopbackHost(joining.Addr) {

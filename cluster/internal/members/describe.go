@@ -51,7 +51,7 @@ type Description struct {
 	Unauthenticated bool `json:"unauthenticated,omitempty"`
 	// Sees lists the node IDs of the empty replicas that the replica's last discovery found.
 	Sees []string `json:"sees"`
-	// Reads is the newest format level that the replica can read. Release 0.1 omits the field.
+	// Reads is the newest format level that the replica can read. Release 0.1 omits it, and is refused.
 	Reads int `json:"reads,omitempty"`
 }
 

@@ -7,7 +7,8 @@ import (
 )
 
 // Process distinguishes the processes that run with the same node ID: the successive runs of a replica, and those on
-// copies of its data directory. Releases before 0.5 send none.
+// copies of its data directory. Releases before 0.5 send none. Their hello is still accepted, because such a replica
+// would otherwise count as silent, and the leader would raise the format level under it.
 type Process struct {
 	// Run is a random ID that changes with every start.
 	Run      string   `json:"run"`
