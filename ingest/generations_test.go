@@ -20,10 +20,10 @@ func TestServer_SupportsAllProtocolGenerations(t *testing.T) {
 	ts := startServer(t, nil)
 	p := ts.dialPull()
 
-	// A (0.3.3) and B (0.3.9) send everything on PUSH, with one event per message, and use distributed_url.
-	p.sendFrames(encodeAs(registerMsg("A"), lmcache.Gen0303))
-	p.sendFrames(encodeAs(admit("A", 1), lmcache.Gen0303))
-	p.sendFrames(encodeAs(admit("A", 2), lmcache.Gen0303))
+	// A and B (0.3.9) send everything on PUSH, with one event per message, and use distributed_url.
+	p.sendFrames(encodeAs(registerMsg("A"), lmcache.Gen0309))
+	p.sendFrames(encodeAs(admit("A", 1), lmcache.Gen0309))
+	p.sendFrames(encodeAs(admit("A", 2), lmcache.Gen0309))
 	p.sendFrames(encodeAs(registerMsg("B"), lmcache.Gen0309))
 	p.sendFrames(encodeAs(heartbeatMsg("B"), lmcache.Gen0309))
 	p.sendFrames(encodeAs(admit("B", 1), lmcache.Gen0309))

@@ -49,7 +49,7 @@ func FuzzDecode(f *testing.F) {
 		if second := Append(nil, again); !bytes.Equal(first, second) {
 			t.Errorf("decoded %+v, encoded and decoded again %+v", m, again)
 		}
-		for _, o := range []Options{{SignedKeys: true}, {Gen: Gen0309}, {Gen: Gen0303}} {
+		for _, o := range []Options{{SignedKeys: true}, {Gen: Gen0309}} {
 			if _, err := Decode(AppendWith(nil, m, o)); err != nil {
 				t.Errorf("message encoded with %+v is refused: %v", o, err)
 			}

@@ -112,7 +112,7 @@ func TestDecode_OddFrames(t *testing.T) {
 			if err != nil {
 				t.Fatalf("refused (%s): %v", ReasonOf(err), err)
 			}
-			compareValue(t, m, want, GenCurrent)
+			compareValue(t, m, want, wireRow{Version: "0.5.6"})
 		})
 	}
 	for name := range rejectedOnlyHere {

@@ -382,12 +382,6 @@ func TestAppend_Generations(t *testing.T) {
 			want: "\x85\xa4type\xaaKVAdmitMsg\xabinstance_id\xa1i\xa9worker_id\x01\xa3key\xfb" +
 				"\xa8location\xafLocalCPUBackend",
 		},
-		{
-			name: "health answer 0.3.3", // The error code becomes alive: false.
-			m:    &HealthWorkerRetMsg{ErrorCode: -1},
-			o:    Options{Gen: Gen0303},
-			want: "\x82\xa4type\xb2HealthWorkerRetMsg\xa5alive\xc2",
-		},
 	}
 	for _, tt := range tests {
 		if got := AppendWith([]byte{}, tt.m, tt.o); !bytes.Equal(got, []byte(tt.want)) {

@@ -66,7 +66,7 @@ type (
 	DecompressWorkerRetMsg ClearWorkerRetMsg
 	MoveWorkerRetMsg       CompressWorkerRetMsg
 	HealthWorkerRetMsg     struct {
-		ErrorCode int64 `wire:"error_code" until0303:"alive"`
+		ErrorCode int64 `wire:"error_code" alias:"alive"`
 	}
 	CheckFinishWorkerRetMsg struct {
 		Status string `wire:"status"`

@@ -45,7 +45,7 @@ type (
 	}
 	// HealthMsg has no event id in 0.3.3; EventID is "" then.
 	HealthMsg struct {
-		EventID    string `wire:"event_id,optional" until0303:"-"`
+		EventID    string `wire:"event_id,optional"`
 		InstanceID string `wire:"instance_id"`
 	}
 	CheckFinishMsg struct {
@@ -97,7 +97,7 @@ type (
 		EventID string `wire:"event_id"`
 		// ErrorCodes is a map on the wire, with the rank as key. The single "alive" of
 		// 0.3.3 becomes the code of rank 0.
-		ErrorCodes []WorkerCode `wire:"error_codes" until0303:"alive"`
+		ErrorCodes []WorkerCode `wire:"error_codes" alias:"alive"`
 	}
 	WorkerCode struct {
 		WorkerID WorkerID

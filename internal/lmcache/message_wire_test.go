@@ -32,10 +32,8 @@ func (r wireRow) gen() Gen {
 	switch r.Version {
 	case "0.5.6":
 		return GenCurrent
-	case "0.3.9.post2", "0.3.6":
+	case "0.3.9.post2", "0.3.6", "0.3.3":
 		return Gen0309
-	case "0.3.3":
-		return Gen0303
 	}
 	panic("unknown version " + r.Version)
 }
@@ -120,9 +118,12 @@ func TestWire_DecodeAndAppend(t *testing.T) {
 						t.Errorf("%s is not in the row", other.recorded)
 					}
 				}
-				compareValue(t, m, want, row.gen())
+				compareValue(t, m, want, row)
 				if !bytes.Equal(Append(nil, m), Append(nil, redecode(t, m))) {
 					t.Errorf("%s: the message changed when it was encoded and decoded", encoding)
+				}
+				if row.Version == "0.3.3" && strings.HasPrefix(m.Type(), "Health") && m.Type() != "HealthWorkerMsg" {
+					continue // These messages have other fields in 0.3.3, which are only read.
 				}
 				if want := frames["msgpack"]; !encodesAs(m, row.gen(), want) {
 					if otherBytes[row.Name] == "" {
@@ -166,7 +167,7 @@ func redecode(t *testing.T, m Message) Message {
 
 // compareValue compares a message with its recorded value. The message is rendered
 // by the names of its Go fields, so that it does not depend on the tables under test.
-func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
+func compareValue(t *testing.T, m Message, recorded json.RawMessage, row wireRow) {
 	t.Helper()
 	dec := json.NewDecoder(bytes.NewReader(recorded))
 	dec.UseNumber()
@@ -177,7 +178,7 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, gen Gen) {
 	got := renderStruct(reflect.ValueOf(m).Elem())
 	got["type"] = m.Type()
 	deleteUnsetPluginFields(got)
-	adaptOld(got, gen)
+	adaptOld(got, row)
 	if g, w := canonical(got), canonical(want); g != w {
 		t.Errorf("decoded value differs\n got %s\nwant %s", g, w)
 	}
@@ -202,8 +203,8 @@ func deleteUnsetPluginFields(v map[string]any) {
 }
 
 // adaptOld converts a rendered message to the names of an earlier release.
-func adaptOld(v map[string]any, gen Gen) {
-	if gen >= Gen0309 {
+func adaptOld(v map[string]any, row wireRow) {
+	if row.gen() == Gen0309 {
 		infos, _ := v["worker_infos"].([]any)
 		for _, object := range append(infos, v) {
 			fields := object.(map[string]any)
@@ -214,7 +215,7 @@ func adaptOld(v map[string]any, gen Gen) {
 		}
 		delete(v, "seq_num")
 	}
-	if gen >= Gen0303 {
+	if row.Version == "0.3.3" {
 		if code, ok := v["error_code"]; ok {
 			v["alive"] = code == "0"
 			delete(v, "error_code")
