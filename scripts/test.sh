@@ -29,10 +29,10 @@ basic_e2e='^Test(Operations_ThroughAFollower|Cluster_Kill|Cluster_JoinAndLeave|C
 simulations="$planner_simulation ./internal/sim/... ./bench/... ./cmd/kvctrld/internal/simrouter"
 
 # CI runs these long end-to-end tests for every change, and the others nightly.
-long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Balancer_Leave|Isolation_BurstBesideHungMember|Upgrade_(PreviousRelease|OutdatedPlugins))$'
+long_e2e='^Test(Cluster|Backup)_|^Test(Coordinator_OneIsLeft|Balancer_Leave|Isolation_BurstBesideHungMember|Upgrade_PreviousRelease)$'
 
-# These end-to-end tests build earlier releases, so each release makes them longer.
-upgrade_e2e='^Test(Upgrade_|Agent_Upgrade)'
+# These end-to-end tests build other releases, which takes minutes.
+upgrade_e2e='^TestUpgrade_'
 
 # The race tier runs these packages, end-to-end tests and simulations of the cluster. The nightly run has the other
 # packages and simulations. The other end-to-end tests have deadlines that the race detector would make them miss.

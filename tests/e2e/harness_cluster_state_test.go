@@ -20,7 +20,7 @@ type Status struct {
 	AppliedIndex      uint64         `json:"applied_index"`
 	LastSnapshotIndex uint64         `json:"last_snapshot_index"`
 	LogBytes          int64          `json:"log_bytes"`
-	FormatLevel       int            `json:"format_level"` // 0: the first release
+	FormatLevel       int            `json:"format_level"`
 	Nodes             []StatusMember `json:"nodes"`
 	Workers           int            `json:"workers"`
 	Keys              int64          `json:"keys"`

@@ -10,32 +10,15 @@ import (
 	"testing"
 )
 
-// The commits of releases 0.1.0 to 0.15.0.
+// The commits of the releases that tests build, or whose recordings they name.
 const (
-	firstRelease      = "075946ad2b73"
-	secondRelease     = "63fd4a1d58d3"
-	thirdRelease      = "2b37e00b7baa"
-	fourthRelease     = "aef308821b8a"
-	fifthRelease      = "3d8bef5b6eb5"
-	sixthRelease      = "09fe55def415"
-	seventhRelease    = "d8770b0653fe"
-	eighthRelease     = "559673e7dc45"
-	ninthRelease      = "afa88be286a4"
-	tenthRelease      = "375511ba1544"
-	eleventhRelease   = "dc575adac4d4"
-	twelfthRelease    = "198d630f9c61"
-	thirteenthRelease = "bb52c77ac134"
-	fourteenthRelease = "c93a852a88af"
-	fifteenthRelease  = "d16c42c79939"
-	previousRelease   = fifteenthRelease
+	release06       = "09fe55def415"
+	release013      = "bb52c77ac134" // the last one below the base level
+	previousRelease = "d16c42c79939" // 0.15.0
 )
 
-// releaseLevels gives the newest format level of each release.
-var releaseLevels = map[string]int{
-	firstRelease: 1, secondRelease: 2, thirdRelease: 3, fourthRelease: 4, fifthRelease: 5, sixthRelease: 6,
-	seventhRelease: 7, eighthRelease: 7, ninthRelease: 8, tenthRelease: 9, eleventhRelease: 10, twelfthRelease: 11,
-	thirteenthRelease: 12, fourteenthRelease: 13, fifteenthRelease: 13,
-}
+// previousLevel is the newest format level of previousRelease.
+const previousLevel = 13
 
 // releases holds the binaries of earlier releases that this test process has built.
 var releases struct {

@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -34,8 +33,7 @@ type Options struct {
 	Env         []string // additional environment variables, NAME=value
 	NoHeartbeat bool     // no heartbeat port
 	NoWait      bool     // return when the process is started, without waiting until it is ready
-	// UnsafeCommands is for a load that keeps storing on unmodified engines while it clears them. A release that lacks
-	// the flag behaves the same without it.
+	// UnsafeCommands is for a load that keeps storing on unmodified engines while it clears them.
 	UnsafeCommands bool
 
 	host      string // default 127.0.0.1
@@ -166,7 +164,7 @@ func (r *Replica) CommandLine() []string {
 	}
 	args = append(args, "--host", r.Host, "--port", strconv.Itoa(r.Ports.REST), "--peer-addr", r.PeerAddr(),
 		"--data-dir", r.DataDir)
-	if r.opts.UnsafeCommands && exec.Command(r.opts.Binary, "serve", "--unsafe-commands", "--help").Run() == nil {
+	if r.opts.UnsafeCommands {
 		args = append(args, "--unsafe-commands")
 	}
 	return append(args, r.opts.Args...)

@@ -308,3 +308,48 @@ func zeroFields(v reflect.Value) []string {
 	slices.Sort(out)
 	return out
 }
+
+// TestReleased_BackupsRestore restores the backup of every format level into an empty directory, and into a running
+// cluster. Both must serve its chunks and quotas at the newest level.
+func TestReleased_BackupsRestore(t *testing.T) {
+	t.Parallel()
+	for level := registry.Level2; level <= registry.NewestLevel; level++ {
+		t.Run(fmt.Sprint("level ", level), func(t *testing.T) {
+			t.Parallel()
+			name := fmt.Sprint("../../testdata/backups/level", level)
+			var want struct {
+				Engines struct{ Chunks int64 }
+				Servers struct{ Quotas int } `json:"mp_servers"`
+			}
+			description, err := os.ReadFile(name + ".json")
+			if err == nil {
+				err = json.Unmarshal(description, &want)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, replace := range []bool{false, true} {
+				dir, port := filepath.Join(defaultDataParent(t, nil), "data"), FreePorts(t, 1)
+				if !replace {
+					wantCLI(t, "", 0, nil, "restore", name+".backup", "--data-dir", dir)
+				}
+				r := Start(t, Options{DataDir: dir, Args: []string{"--coordinator-port", fmt.Sprint(port)}})
+				if replace {
+					id := parse(t, text(t, r, "/admin/status")).(map[string]any)["cluster_id"].(string)
+					wantCLI(t, r.URL(""), 0, nil, "restore", name+".backup", "--replace", id)
+				}
+				var got Status
+				if err := newClient(t, r).getJSON("/admin/status", &got); err != nil {
+					t.Fatal(err)
+				}
+				_, quotas := doRequest(t, http.MethodGet, "http://"+addr(port)+"/quota", "")
+				if got.FormatLevel != registry.NewestLevel || got.Keys != want.Engines.Chunks ||
+					strings.Count(quotas, `"quota_exists":true`) != want.Servers.Quotas {
+					t.Errorf("replace %t: got level %d, %d chunks and the quotas %s, want %+v", replace,
+						got.FormatLevel, got.Keys, quotas, want)
+				}
+				r.Kill()
+			}
+		})
+	}
+}

@@ -12,9 +12,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
-	"sync"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
@@ -91,15 +89,8 @@ func TestReleased_Flags(t *testing.T) {
 	}
 }
 
-// correctedSchemas matches the differences from a release that correct a wrong result. Releases accepted any chunk
-// size, although a huge one crashed every replica on a lookup. They reported a worth of 0 where it is unknown.
-var correctedSchemas = regexp.MustCompile(`/properties/chunk_size/maximum is |` +
-	`/Worth/.*/(only_here_bytes|used_bytes)/type is \[integer null\], and was integer`)
-
-// compatibleSchemas matches the differences that no client notices: a response that could be any object now has
-// described fields, and a request no longer needs a field.
-var compatibleSchemas = regexp.MustCompile(`, and was #/components/schemas/Object$|` +
-	`/FleetServers/.*/modules/items/\$ref is gone$|/requestBody/.*/required no longer has `)
+// removedSchemas matches the differences from the previous release that the changelog announces.
+var removedSchemas = regexp.MustCompile(`/properties/(pins_stale|sightings|confirmed) is gone$`)
 
 // TestReleased_REST checks that every released route, parameter and field still exists, with the same type.
 func TestReleased_REST(t *testing.T) {
@@ -108,7 +99,7 @@ func TestReleased_REST(t *testing.T) {
 		now := parse(t, text(t, r, "/openapi.json"))
 		for release, then := range released(t, "openapi"+kind+".json.gz") {
 			for _, m := range incompatibleChanges("", parse(t, then), now) {
-				if !correctedSchemas.MatchString(m) && !compatibleSchemas.MatchString(m) {
+				if !removedSchemas.MatchString(m) {
 					t.Errorf("since %s: %s", release, m)
 				}
 			}
@@ -159,43 +150,10 @@ func incompatibleChanges(at string, old, new any) []string {
 		}
 		return out
 	}
-	if pattern, ok := new.(string); ok && old == releasedDurationPattern && matchesReleasedDurations(pattern) {
-		return nil
-	}
 	if old != new {
 		return []string{fmt.Sprintf("%s is %v, and was %v", at, new, old)}
 	}
 	return nil
-}
-
-// releasedDurationPattern is the pattern of timeout and max_staleness up to 0.3.0. It rejects durations that the server
-// accepts, so a wider pattern may replace it.
-const releasedDurationPattern = `^([1-9][0-9]{0,4}ms|[1-9][0-9]?s?|0\.[1-9]s?)$`
-
-// checkedPatterns caches the results of matchesReleasedDurations: pattern -> bool.
-var checkedPatterns sync.Map
-
-// matchesReleasedDurations reports whether pattern matches every string that releasedDurationPattern matches.
-func matchesReleasedDurations(pattern string) bool {
-	if result, ok := checkedPatterns.Load(pattern); ok {
-		return result.(bool)
-	}
-	released, current := regexp.MustCompile(releasedDurationPattern), regexp.MustCompile(pattern)
-	result := true
-	for n := 1; n <= 99_999; n++ {
-		number := strconv.Itoa(n)
-		values := []string{number + "ms"}
-		if n < 100 {
-			values = append(values, number, number+"s", "0."+number, "0."+number+"s")
-		}
-		for _, value := range values {
-			if !current.MatchString(value) && released.MatchString(value) {
-				result = false
-			}
-		}
-	}
-	checkedPatterns.Store(pattern, result)
-	return result
 }
 
 // TestReleased_Metrics checks that every released metric still exists, with the same type. It compares the labels of

@@ -31,8 +31,8 @@ func (w *rareWorker) registerRepeatedly(instance string) {
 // level 13 retires pins. The log of 10,000 pins would be too large, so a second cluster restores their records from a
 // backup, and then retires some more. It has 150 s for that, after which retired records expire.
 func TestReleased_WriteFullHistory(t *testing.T) {
-	if *writeReleased == "" || releaseLevels[*writeReleased] < registry.Level13 {
-		t.Skip("only with -e2e.write-released COMMIT, from 0.14.0 on")
+	if *writeReleased == "" {
+		t.Skip("only with -e2e.write-released COMMIT")
 	}
 	binary := Released(t, *writeReleased)
 	run := func(at *Replica, args ...string) {
@@ -42,7 +42,7 @@ func TestReleased_WriteFullHistory(t *testing.T) {
 	}
 	start := func() (*Cluster, *Replica) {
 		c := StartCluster(t, 1, ClusterOptions{Binary: binary})
-		c.awaitLevel(releaseLevels[*writeReleased])
+		c.awaitLevel(registry.NewestLevel)
 		return c, c.replicas[0]
 	}
 

@@ -27,13 +27,11 @@ var writeReleased = flag.String("e2e.write-released", "",
 // maxRecordingSize limits each archive and backup, because Git keeps them forever.
 const maxRecordingSize = 500_000
 
-// TestReleased_WriteData writes the data directories and the backup of a release from 0.4.0 on, with its own binary.
+// TestReleased_WriteData writes the data directories and the backup of a release with its own binary. The release must
+// have the same format level as this build.
 func TestReleased_WriteData(t *testing.T) {
 	if *writeReleased == "" {
 		t.Skip("only with -e2e.write-released COMMIT")
-	}
-	if releaseLevels[*writeReleased] < registry.Level4 {
-		t.Fatalf("%s is not in releaseLevels, or is older than 0.4.0", *writeReleased)
 	}
 	for _, store := range []string{"bolt", "wal"} {
 		t.Run(store, func(t *testing.T) {
@@ -42,18 +40,17 @@ func TestReleased_WriteData(t *testing.T) {
 			r.writeSnapshot()
 			r.writeLog()
 			if store == "bolt" {
-				r.level3.writeBackup(r.level)
+				r.level3.writeBackup(registry.NewestLevel)
 			}
 			r.finish()
 		})
 	}
 }
 
-// recorder makes a cluster of a release store every kind of state that its format level has.
+// recorder makes a cluster of a release store every kind of state.
 type recorder struct {
 	t             *testing.T
 	commit, store string
-	level         int
 	c             *Cluster
 	rare          *rareWorker
 	fleets        *recordedFleets
@@ -71,28 +68,24 @@ func startRecorder(t *testing.T, commit, store string) *recorder {
 	c := StartCluster(t, 3, ClusterOptions{Binary: binary, Args: []string{"--log-store", store, "--max-syncs", "32",
 		"--full-sync-timeout", "20s", "--worker-deadline", "2s", "--raft-multiplier", "5"}})
 	c.AwaitMembers(3)
-	c.awaitLevel(releaseLevels[commit])
+	c.awaitLevel(registry.NewestLevel)
 	rare, fleets := newRareWorker(t, c), startRecordedFleets(c)
 	w := &level3Writer{t: t, binary: binary, url: fleets.url}
 	return &recorder{
-		t: t, commit: commit, store: store, level: releaseLevels[commit], c: c, rare: rare, fleets: fleets,
+		t: t, commit: commit, store: store, c: c, rare: rare, fleets: fleets,
 		level3: w, level4: level4Writer{w}, level5: level5Writer{w}, level6: level6Writer{w},
 		level7: level7Writer{level6Writer{w}},
 	}
 }
 
-// since calls write if the release has the given format level, and then lets the fleets serve requests.
-func (r *recorder) since(level int, write func()) {
+// run calls each step, and then lets the fleets serve requests.
+func (r *recorder) run(steps ...func()) {
 	r.t.Helper()
-	if r.level >= level {
-		write()
+	for _, step := range steps {
+		step()
 		r.fleets.serve()
 	}
 }
-
-// failsMoves reports whether a move whose chunks do not arrive fails, as it does from 0.8.0 on. Before, it succeeded
-// and awaited its confirmation.
-func (r *recorder) failsMoves() bool { return r.level >= registry.Level7 && r.commit != seventhRelease }
 
 // writeSnapshot stores every kind of state, and takes a snapshot.
 func (r *recorder) writeSnapshot() {
@@ -100,8 +93,8 @@ func (r *recorder) writeSnapshot() {
 	r.level3.run("quota", "tenant", "0.5")
 	r.level3.run("quota", "_default", "2")
 	r.level3.run("pin", "--tokens", "0..1023")
-	r.since(registry.Level5, r.level5.purge)
-	r.since(registry.Level4, func() { r.level4.restore(r.c, r.rare) })
+	r.run(r.level5.purge)
+	r.run(func() { r.level4.restore(r.c, r.rare) })
 
 	r.rare.begin()
 	r.fleets.startEngines()
@@ -113,13 +106,13 @@ func (r *recorder) writeSnapshot() {
 	r.rare.sendLateEventAndTimeOut()
 
 	r.writeWorkers("snapshot", 0)
-	r.since(registry.Level6, r.level6.beforeSnapshot)
-	r.since(registry.Level7, r.level7.beforeSnapshot)
-	r.since(registry.Level4, r.level4.beforeSnapshot)
-	r.since(registry.Level3, r.level3.beforeSnapshot)
-	r.since(registry.Level5, r.level5.beforeSnapshot)
-	r.since(registry.Level4, r.level4.fillPrefixStore)
-	r.since(registry.Level5, func() { r.level5.awaitSlot(r.c.replicas[0].DataDir) })
+	r.run(r.level6.beforeSnapshot)
+	r.run(r.level7.beforeSnapshot)
+	r.run(r.level4.beforeSnapshot)
+	r.run(r.level3.beforeSnapshot)
+	r.run(r.level5.beforeSnapshot)
+	r.run(r.level4.fillPrefixStore)
+	r.run(func() { r.level5.awaitSlot(r.c.replicas[0].DataDir) })
 	for _, replica := range r.c.replicas {
 		r.c.mustPost(replica, http.StatusOK, "/admin/snapshot", nil)
 	}
@@ -160,28 +153,26 @@ func (r *recorder) writeLog() {
 	r.level3.reportKey("early-unregistered", 2, "l1", "") // It returns.
 	r.level3.startSilentServers("late")
 	replaceL1 := r.level4.loseReports()
-	if r.failsMoves() {
-		r.rare.moveWithoutArrival(http.StatusBadGateway)
-	}
+	r.rare.moveWithoutArrival()
 	r.writeWorkers("log", 100_000)
-	r.since(registry.Level6, r.level6.afterSnapshot)
+	r.run(r.level6.afterSnapshot)
 	replaceL1()
-	r.since(registry.Level7, r.level7.afterSnapshot)
-	r.since(registry.Level5, r.level5.afterSnapshot)
-	r.since(registry.Level4, r.level4.afterSnapshot)
-	r.since(registry.Level3, r.level3.afterSnapshot)
+	r.run(r.level7.afterSnapshot)
+	r.run(r.level5.afterSnapshot)
+	r.run(r.level4.afterSnapshot)
+	r.run(r.level3.afterSnapshot)
 }
 
 // writeWorkers adds what the levels from 8 on introduced for engines. Their names end in place, and offset is added to
 // their token IDs.
 func (r *recorder) writeWorkers(place string, offset int64) {
 	r.t.Helper()
-	r.since(registry.Level8, func() { r.c.writeLevel8("marked-in-"+place, 800_000+offset) })
-	r.since(registry.Level9, func() { r.c.writeLevel9("plugin-in-"+place, 1_000_000+offset) })
-	r.since(registry.Level10, func() { r.c.writeLevel10("unpinned-in-"+place, 1_200_000+offset) })
-	r.since(registry.Level11, func() { r.c.writeLevel11("scoped-in-"+place, 1_400_000+offset) })
-	r.since(registry.Level12, func() { r.c.writeLevel12("versioned-in-"+place, 1_600_000+offset) })
-	r.since(registry.Level13, func() { r.rare.registerRepeatedly("repeated-in-" + place) })
+	r.run(func() { r.c.writeLevel8("marked-in-"+place, 800_000+offset) })
+	r.run(func() { r.c.writeLevel9("plugin-in-"+place, 1_000_000+offset) })
+	r.run(func() { r.c.writeLevel10("unpinned-in-"+place, 1_200_000+offset) })
+	r.run(func() { r.c.writeLevel11("scoped-in-"+place, 1_400_000+offset) })
+	r.run(func() { r.c.writeLevel12("versioned-in-"+place, 1_600_000+offset) })
+	r.run(func() { r.rare.registerRepeatedly("repeated-in-" + place) })
 }
 
 // finish adds the state that would not last, stops the cluster, and saves the first replica's data directory with the
@@ -189,9 +180,6 @@ func (r *recorder) writeWorkers(place string, offset int64) {
 func (r *recorder) finish() {
 	r.t.Helper()
 	r.rare.leaveSyncOpen()
-	if !r.failsMoves() {
-		r.rare.moveWithoutArrival(http.StatusOK)
-	}
 	r.fleets.kill()
 	r.c.Converge()
 	first := r.c.replicas[0]
@@ -225,16 +213,10 @@ func (r *recorder) describe(replica *Replica) releasedDir {
 	}
 	data := releasedDir{LogStore: r.store, NodeID: status.NodeID, Prompt: prompt, Shown: shown,
 		Coordinator: r.level3.responses(), Servers: r.level3.serverIDs()}
-	if r.level >= registry.Level5 {
-		r.level5.addResponses(data.Coordinator)
-		data.Chunks = r.level5.tokenIDs()
-	}
-	if r.level >= registry.Level6 {
-		r.level6.addResponses(data.Coordinator)
-	}
-	if r.level >= registry.Level7 {
-		r.level7.addResponses(data.Coordinator)
-	}
+	r.level5.addResponses(data.Coordinator)
+	data.Chunks = r.level5.tokenIDs()
+	r.level6.addResponses(data.Coordinator)
+	r.level7.addResponses(data.Coordinator)
 	return data
 }
 
@@ -422,13 +404,13 @@ func (w *rareWorker) leaveSyncOpen() {
 }
 
 // moveWithoutArrival runs a move whose destination never reports the chunks.
-func (w *rareWorker) moveWithoutArrival(wantStatus int) {
+func (w *rareWorker) moveWithoutArrival() {
 	w.t.Helper()
 	w.c.startScriptedWorker("taker", tokenSequence(700_000, 256), nil)
 	w.c.startScriptedWorker("mover", releasedPrompt, map[string]simworker.Scripted{
 		"MoveWorkerMsg": {Message: &lmcache.MoveWorkerRetMsg{NumTokens: 256}},
 	})
-	w.c.mustPost(w.c.replicas[1], wantStatus, "/move",
+	w.c.mustPost(w.c.replicas[1], http.StatusBadGateway, "/move",
 		map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
 			"new_position": []string{"taker", rareLocation}, "tokens": releasedPrompt[:256]})
 }

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -58,19 +59,24 @@ func (s *countingMPServer) countRequests(t *testing.T) {
 // them comes back at a new address. Its eviction shows that the restored cluster is running passes.
 func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 	t.Parallel()
-	for _, tt := range []struct {
-		name                      string
-		backupLevel, clusterLevel int
-		replace                   bool
-	}{
-		{name: "empty directory", backupLevel: registry.NewestLevel, clusterLevel: registry.NewestLevel},
-		{name: "empty directory, level 2 backup", backupLevel: registry.Level2, clusterLevel: registry.NewestLevel},
-		{name: "empty directory, level 3 cluster", backupLevel: registry.Level3, clusterLevel: registry.Level3},
-		{name: "replace, level 3 backup", backupLevel: registry.Level3, clusterLevel: registry.NewestLevel,
-			replace: true},
-		{name: "replace, level 3 cluster", backupLevel: registry.Level3, clusterLevel: registry.Level3, replace: true},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
+	restoreBothWays(t, Binary(t), registry.NewestLevel)
+}
+
+// The same holds for backups from below format level 4, which introduced unverified registrations.
+func TestUpgrade_RestoreSendsOnlyToServersThatRegisteredAgain(t *testing.T) {
+	testutil.SkipUnlessLong(t)
+	for _, level := range []int{registry.Level2, registry.Level3} {
+		t.Run(fmt.Sprint("level ", level), func(t *testing.T) {
+			restoreBothWays(t, Released(t, previousRelease), level)
+		})
+	}
+}
+
+// restoreBothWays restores a backup that a binary writes at a format level: into an empty directory, and into a running
+// cluster.
+func restoreBothWays(t *testing.T, binary string, level int) {
+	for name, replace := range map[string]bool{"empty directory": false, "replace": true} {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			expect := func(r *Replica, method, path, body string, want int) string {
 				t.Helper()
@@ -90,7 +96,9 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 					"--eviction-check-interval", evictionInterval, "--instance-timeout", "600"}}
 			}
 
-			original := Start(t, options(tt.backupLevel, "1h"))
+			originalOptions := options(level, "1h")
+			originalOptions.Binary = binary
+			original := Start(t, originalOptions)
 			restoredAddresses := map[string]*countingMPServer{}
 			for i, id := range []string{"moved", "foreign"} {
 				restoredAddresses[id] = startCountingMPServer(t)
@@ -108,13 +116,13 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 				s.countRequests(t)
 			}
 
-			restoredOptions := options(tt.clusterLevel, "100ms")
-			if !tt.replace {
+			restoredOptions := options(registry.NewestLevel, "100ms")
+			if !replace {
 				restoredOptions.DataDir = filepath.Join(t.TempDir(), "data")
 				wantCLI(t, "", 0, nil, "restore", backup, "--data-dir", restoredOptions.DataDir)
 			}
 			restored := Start(t, restoredOptions)
-			if tt.replace {
+			if replace {
 				var status struct {
 					ClusterID string `json:"cluster_id"`
 				}
@@ -124,15 +132,10 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 				}
 				wantCLI(t, restored.URL(""), 0, nil, "restore", backup, "--replace", status.ClusterID)
 			}
-			wantListed := 2
-			if tt.clusterLevel < registry.Level4 {
-				wantListed = 0
-			}
-			Eventually(t, readyTimeout, "the restored registrations are marked or removed", func() error {
+			Eventually(t, readyTimeout, "the restored registrations are marked", func() error {
 				response := expect(restored, http.MethodGet, "/instances", "", http.StatusOK)
-				if strings.Count(response, `"instance_id"`) != wantListed ||
-					strings.Count(response, `"unverified":true`) != wantListed {
-					return fmt.Errorf("got %s, want %d servers, all unverified", response, wantListed)
+				if strings.Count(response, `"instance_id"`) != 2 || strings.Count(response, `"unverified":true`) != 2 {
+					return fmt.Errorf("got %s, want 2 servers, both unverified", response)
 				}
 				return nil
 			})

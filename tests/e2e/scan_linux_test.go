@@ -78,7 +78,7 @@ func scanCommand(t testing.TB, addrs, dir string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// awaitScan repeats a scan until it succeeds, because a new cluster needs a moment to reach its format level.
+// awaitScan repeats a scan until it succeeds.
 func awaitScan(t testing.TB, addrs, dir string, args ...string) (result scanResult, state *os.ProcessState) {
 	t.Helper()
 	Eventually(t, formTimeout, "a scan", func() error {

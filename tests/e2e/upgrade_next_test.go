@@ -40,7 +40,7 @@ var nextFormat = []struct{ file, line, becomes string }{
 }
 
 // TestUpgrade_NextFormat upgrades this build to one that has one more field in its state,
-// rolls back, and upgrades again, as TestUpgrade_Rolling does with an earlier release.
+// rolls back, and upgrades again, as TestUpgrade_PreviousRelease does.
 func TestUpgrade_NextFormat(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	today, next := Binary(t), nextRelease(t)

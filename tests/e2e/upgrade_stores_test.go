@@ -26,7 +26,7 @@ type upgradedZone struct {
 // meets, but not their sum. Neither the upgrade nor the first store IDs may cause a delete.
 func TestUpgrade_KeepsStoresThatScansHaveSplit(t *testing.T) {
 	t.Parallel()
-	recorded := filepath.Join(releasedData, sixthRelease+"-bolt")
+	recorded := filepath.Join(releasedData, release06+"-bolt")
 	var data releasedDir
 	text, err := os.ReadFile(recorded + ".json")
 	if err == nil {
