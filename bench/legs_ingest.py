@@ -9,13 +9,12 @@ from typing import Any
 from coordinators import Coordinators, CoordinatorSystem
 from document import INGEST_RATES, achieved_rate_row_name, ingest_row_name, query_row_name
 from legs import Leg, Row
-from processes import GaveUp, wait_until
+from processes import GaveUp
 
 SERVERS, CHUNKS_PER_REQUEST = 64, 100
 LOAD = {"servers": SERVERS, "entries": 2 * CHUNKS_PER_REQUEST, "token_ids": 256}  # each chunk is stored in L1 and in L2
 TARGET_RATIOS = {1: 25, 3: 12}  # number of replicas -> multiple of LMCache's throughput
 LMCACHE_DEFAULT_CHECKPOINT_INTERVAL = 60
-PREFIX_STORE_FORMAT_LEVEL = 4
 MAX_QUERY_P99_MS = 5
 
 
@@ -31,7 +30,6 @@ def mp_reports(leg: Leg) -> list[Row]:
                 baseline, _ = measure_throughput(system, flags)
         for replicas, target_ratio in TARGET_RATIOS.items():
             with coordinators.replicas(replicas) as system:
-                await_format_level(system)
                 rate, chunks = measure_throughput(system, flags)
                 verify_token_ids_kept(system, chunks)
             target = "C1" if replicas == 1 else "C2"
@@ -50,7 +48,6 @@ def measure_query_latency(leg: Leg, offered_rate: int) -> list[Row]:
     """Returns the p99 latency while offered_rate new chunks per second are sent, and the rate that the replica accepted."""
     query_seconds = leg.part_of(15)
     with Coordinators(leg.systems).replicas(1) as system:
-        await_format_level(system)
         # The ingest load outlasts the queries, which first store their own prompts.
         ingest = system.start_load("mp-events", **LOAD, ranks=1, rate=offered_rate / SERVERS / CHUNKS_PER_REQUEST,
                                    duration=f"{query_seconds + 5}s")
@@ -82,14 +79,6 @@ def measure_throughput(system: CoordinatorSystem, flags: dict[str, Any]) -> tupl
             if catch_up > 120:
                 raise GaveUp(f"{replica.name} has not applied all {sent['placements']} events after 120 s")
     return sent["placements"] / (sent["seconds"] + catch_up), sent["chunks"]
-
-
-def await_format_level(system: CoordinatorSystem) -> None:
-    """Waits until the log carries parents. A new cluster raises its format level shortly after it starts."""
-    def is_raised() -> bool:
-        return all(status(replica)["format_level"] >= PREFIX_STORE_FORMAT_LEVEL for replica in system.controllers)
-
-    wait_until("the cluster has raised its format level", is_raised, 60)
 
 
 def verify_token_ids_kept(system: CoordinatorSystem, chunks: int) -> None:

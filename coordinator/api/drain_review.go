@@ -102,7 +102,7 @@ func (c *reviewCache) scan(ctx context.Context, eventIDs map[string]string) map[
 	return jobs.ReviewDrains(c.opts.Directory, drains, registry.Micros(c.opts.Now().UnixMicro()))
 }
 
-// level3Job converts the operation of a drain that ran below format level 4.
+// level3Job converts the operation that format level 3 has stored for a finished drain.
 func (c *reviewCache) level3Job(ctx context.Context, operation *registry.Event) directory.Job {
 	id := operation.Source.Instance
 	result := c.opts.Commander.CopyProgress(ctx, operation)

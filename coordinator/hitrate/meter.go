@@ -117,8 +117,7 @@ func (m *Meter) Follow(ctx context.Context) error {
 	return nil
 }
 
-// fetch adopts the ledger of another replica if it is newer. Errors are expected, for example from a replica of an
-// earlier release, and show as a stale report.
+// fetch adopts the ledger of another replica if it is newer. An error shows as a stale report.
 func (m *Meter) fetch(ctx context.Context, ask func(context.Context, string, []byte) ([]byte, error)) {
 	ctx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
 	defer cancel()

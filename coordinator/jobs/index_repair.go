@@ -41,8 +41,8 @@ type indexRepair struct {
 	fetchedAt time.Time // when the latest one of the current attempt ended, or zero
 }
 
-// startIndexRepair runs an index repair as a child of t. It needs format level 4. The repair ends when the keys are
-// indexed or cannot be indexed, or when the target's registration ends.
+// startIndexRepair runs an index repair as a child of t. The repair ends when the keys are indexed or cannot be
+// indexed, or when the target's registration ends.
 func (r *Run) startIndexRepair(t *plan.Task, target directory.Server, prompt chunks.Prompt,
 	fetch fetchFunc) *indexRepair {
 	repair := &indexRepair{Run: r, target: target, prompt: prompt, fetch: fetch}

@@ -21,7 +21,7 @@ const (
 	reconnectGrace = time.Minute
 )
 
-// Record is where a job is stored: in the replicated state, or in the leader's memory below format level 4.
+// Record is a job's entry in the replicated state.
 type Record interface {
 	// Load returns the job, and false if it has finished.
 	Load() (job directory.Job, running bool)

@@ -63,7 +63,7 @@ type Copy struct {
 	// account.
 	AtRisk int64 `json:"at_risk_bytes,omitempty"`
 	// SavedFraction is the share of those bytes that has a confirmed copy. It is nil for a warm-up, and for a drain
-	// that an earlier release ran.
+	// whose record, from an earlier release, lacks it.
 	SavedFraction *float64 `json:"saved_fraction,omitempty"`
 	// Restart is true if a drain counts the server's own persistent L2 as safe.
 	Restart bool `json:"restart,omitempty"`
@@ -91,7 +91,7 @@ type Unsaved struct {
 func Message(j *directory.Job) string {
 	switch j.Result.Cause {
 	case directory.CauseCancelled:
-		return "stopped" // The CLI of earlier releases compares this text.
+		return "stopped" // Clients may compare this text.
 	case directory.CauseRestored:
 		return "the job was cancelled because the cluster was restored from a backup"
 	}

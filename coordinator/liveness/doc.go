@@ -25,6 +25,6 @@
 // A server that expires without a drain is recorded as vanished, until it returns or is replaced. Package
 // coordinator/vanished has the rules.
 //
-// Below format level 4, the state cannot record that a registration was restored from a backup. The leader therefore
-// expires such registrations at once, and running servers register again.
+// Data from below format level 4 may have registrations that were restored from a backup, but are not marked as
+// unverified. The leader expires them at once, and running servers register again.
 package liveness

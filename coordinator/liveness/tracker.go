@@ -137,7 +137,7 @@ func (t *Tracker) sendReport(ctx context.Context) {
 		return
 	}
 	suspects := map[uint64]bool{}
-	for _, registrationID := range decodeRegistrationIDs(response) { // Leaders of older releases list none.
+	for _, registrationID := range decodeRegistrationIDs(response) {
 		suspects[registrationID] = true
 	}
 	t.directory.SetSuspects(suspects)

@@ -7,9 +7,9 @@ import (
 	"slices"
 )
 
-// An orphan is a stored chunk whose parent is unknown. Reports below format level 4 carry no parents, and a Resolver
-// gives up after a few candidates. Each replica then searches all chunks that end where the orphan begins. No pair of
-// an orphan and a candidate is hashed twice, so an orphan whose parent never arrives costs little.
+// An orphan is a stored chunk whose parent is unknown. A Resolver gives up after a few candidates, and data from
+// below format level 4 has no parents. Each replica then searches all chunks that end where the orphan begins. No pair
+// of an orphan and a candidate is hashed twice, so an orphan whose parent never arrives costs little.
 
 // orphan records the progress of the search for a chunk's parent.
 type orphan struct {

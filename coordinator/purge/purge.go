@@ -50,7 +50,7 @@ const (
 	PhaseDelete Phase = "delete"
 	// PhaseErase waits for the replicas to erase the token IDs.
 	PhaseErase Phase = "erase"
-	// PhaseVerify lists or scans every store. It needs format level 6.
+	// PhaseVerify lists or scans every store.
 	PhaseVerify Phase = "verify"
 )
 
@@ -65,7 +65,7 @@ type Progress struct {
 	// Obstacles are what keeps the purge from succeeding. Warnings are limits of its evidence that do not.
 	Obstacles, Warnings []Finding
 	// Verified is true if everything within Scope was inspected after the deletes, and nothing matched. Unverified
-	// names the stores that were not inspected. Both need format level 6.
+	// names the stores that were not inspected.
 	Verified   bool
 	Unverified []string
 	// Inspected is set when the purge ends. Its pages and the warnings together must not exceed MaxFindings.

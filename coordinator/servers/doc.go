@@ -8,7 +8,7 @@
 //   - gate.go: the check before every delete
 //   - command*.go: deletes and prefetches, which are sent at most once
 //   - move.go, copy.go: starting moves, drains and warm-ups, whose planners are in coordinator/jobs
-//   - job*.go: running those planners, and their records below format level 4
+//   - job*.go: running those planners; stored_marks.go: migrating the drains and warm-ups of format level 3
 //   - perform.go: the actions of planners
 //   - evict.go: runs the planner in coordinator/storage/evict; pools.go: shared L2 pools
 //   - leases.go, pins.go: the expiry of leases, and the pins of a forced delete
@@ -26,9 +26,8 @@
 //   - A server's standing (directory.Standing) says whether its cache events about its L1 can be trusted, and how far
 //     its event stream has advanced.
 //   - A copy mark (directory.CopyMark) records that a server is being drained or warmed up, with the job's settings.
-//     At format level 3 it is stored in the server's metadata. From level 4 on it is derived from the replicated job.
+//     It is derived from the replicated job. Old data may have it in the server's metadata.
 //   - A leader task is a function that runs while this replica is the Raft leader.
-//   - The format level is the version of the replicated data that all replicas can read. Level 4 replicates jobs.
 //
 // DESIGN.md explains the decisions, and docs/glossary.md the terms.
 //

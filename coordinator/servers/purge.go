@@ -11,8 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// StartPurge starts a purge with the given ID. If an equal one is running, it returns the ID of that one instead. The
-// cluster must be at format level 5.
+// StartPurge starts a purge with the given ID. If an equal one is running, it returns the ID of that one instead.
 //
 // Errors: lifecycle.ErrBusy, and those of the log.
 func (c *Commander) StartPurge(ctx context.Context, id string, spec purge.Spec) (string, error) {

@@ -133,7 +133,7 @@ func (s *scenario) restart(server *server, graceful bool, downtime time.Duration
 	}
 	s.count("server restarts")
 	startAgain := func() { s.after(downtime, server.start) }
-	// A deregistration is not held by an older replica, or if the server is killed meanwhile.
+	// A deregistration is not held if the server is killed meanwhile.
 	if graceful && !server.process.departing && server.isPeerOfAny() && s.faults.oneIn(2) {
 		server.terminate(startAgain)
 		return

@@ -1,8 +1,8 @@
 // Package vanished keeps track of the MP servers that have expired without deregistering or being drained.
 //
-// The replicated state has a record of each such server, from format level 6 on. The record ends when the server
-// registers again or is forgotten. The leader also ends it when another server has taken its place, which a Matcher
-// decides, or after Retention.
+// The replicated state has a record of each such server. The record ends when the server registers again or is
+// forgotten. The leader also ends it when another server has taken its place, which a Matcher decides, or after
+// Retention.
 package vanished
 
 import (

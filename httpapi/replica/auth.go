@@ -183,7 +183,7 @@ func setCallerHeaders(h http.Header, r *http.Request) {
 }
 
 // authorizeForwarded repeats the role check for a forwarded request, because the forwarding replica may run a
-// release with different rules. Requests from older releases carry no role and are accepted.
+// release with different rules. It leaves a role that this release does not know to that replica.
 func authorizeForwarded(rt Route, r *http.Request) error {
 	role, ok := access.RoleOf(r.Header.Get(headerRole))
 	if !ok || role >= requiredRole(rt) {

@@ -53,7 +53,7 @@ func (s *Server) lagsBehindLeader(ctx context.Context) bool {
 }
 
 // askForOutcome asks the leader whether an operation has finished. After any failure the report is empty, and the
-// caller keeps following its own record. That includes a leader before 0.12.0, which lacks the handler.
+// caller keeps following its own record.
 func (s *Server) askForOutcome(ctx context.Context, id string) (report outcomeReport) {
 	select {
 	case s.outcomeRequests <- struct{}{}:

@@ -43,7 +43,7 @@ func (s *Server) reportLeaderProblems(context.Context, struct{}) (findings []pro
 	return findings
 }
 
-// fetchLeaderProblems renews a follower's copy of the leader's findings. A leader of an earlier release has none.
+// fetchLeaderProblems renews a follower's copy of the leader's findings.
 func (s *Server) fetchLeaderProblems(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leaderrpc.Timeout)
 	defer cancel()

@@ -23,14 +23,13 @@ type Status struct {
 	Servers   int   `json:"servers"`
 	ChunkSize int64 `json:"chunk_size"` // chunk size of the MP servers; 0 until an engine reports it
 	Whoami
-	Plane    Plane             `json:"plane"` // plane of the responding port; "" in older releases
+	Plane    Plane             `json:"plane"` // plane of the responding port
 	Ports    Ports             `json:"ports"`
 	Hash     *promptkeys.Stats `json:"hash,omitempty"` // detected hash profiles of in-process engines
 	Problems []problem.Problem `json:"problems"`
 	// EnginePortsClosed is true if the replica runs with in-process=false.
-	EnginePortsClosed bool `json:"engine_ports_closed,omitempty"`
-	// PrefixStore is nil if the replica is of an earlier release.
-	PrefixStore *PrefixStore `json:"prefix_store,omitempty"`
+	EnginePortsClosed bool         `json:"engine_ports_closed,omitempty"`
+	PrefixStore       *PrefixStore `json:"prefix_store,omitempty"`
 	// Routing is nil without --kv-events-map and --vllm-events.
 	Routing *Routing `json:"routing,omitempty"`
 	// HitRate is nil until the leader has scraped the MP servers.

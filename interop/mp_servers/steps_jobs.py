@@ -138,7 +138,7 @@ def _(fixture: JobsFixture) -> Any:
     fixture.restart(source)
 
     hits = fixture.hits(target, DRAINED)
-    reported = saved_fraction(job, len(DRAINED) * PROMPT_BYTES)
+    reported = float(job["saved_fraction"])
     actual = len(hits) / len(DRAINED)
     fixture.remarks.append(f"{reported:.0%} reported as saved, {actual:.0%} hit, unsaved: {json.dumps(job['unsaved'])}")
     return {
@@ -245,14 +245,6 @@ def require_temporary_copies(server: Server) -> None:
     """Fails if the waiting requests hold no temporary copies, because the scenario would then test nothing."""
     if l1_status(server)["temporary_count"] == 0:
         raise RuntimeError(f"{server.name} holds no temporary copies while requests wait")
-
-
-def saved_fraction(drain: dict[str, Any], unique_bytes: int) -> float:
-    """Returns the fraction that a drain reported as saved. Releases up to 0.3.0 report only the bytes that they did not save."""
-    if "saved_fraction" in drain:
-        return float(drain["saved_fraction"])
-    unsaved_bytes: int = drain["left_bytes"] + sum(entry["bytes"] for entry in drain["unsaved"])
-    return 1 - unsaved_bytes / unique_bytes
 
 
 def above_watermark(server: Server) -> bool:

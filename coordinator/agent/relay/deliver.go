@@ -140,9 +140,8 @@ var errUnreadable = errors.New("the file cannot be read")
 // plainPeriod is how long the relay sends uncompressed events after a replica has accepted only those.
 const plainPeriod = 30 * time.Second
 
-// post sends a body as it is stored, and once more uncompressed if that is refused. Replicas up to 0.8.0 call a
-// compressed body invalid, and asking for their version would not help: a proxy can hide a mix of versions, and a
-// replica can be rolled back at any time.
+// post sends a body as it is stored, and once more uncompressed if that is refused. A proxy in front of the
+// replicas may reject a compressed body.
 func (r *Relay) post(ctx context.Context, replica *url.URL, c credential, body *queuedBody) error {
 	send := func(p payload, readErr error) error {
 		if readErr != nil {

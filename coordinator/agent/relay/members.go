@@ -201,8 +201,8 @@ func (w *memberWatcher) locate(
 	return try(own.CoordinatorPort)
 }
 
-// errNoMembers means that a replica has responded without a list. It may be starting, be of an older release, or want a
-// key that the relay has yet to see.
+// errNoMembers means that a replica has responded without a list. It may be starting, or want a key that the relay has
+// yet to see.
 var errNoMembers = errors.New("no list of members")
 
 // fetch returns a replica's view of the cluster. isDirect is false if the request went through a proxy.

@@ -332,7 +332,7 @@ func (s Scans) end(repair directory.Repair, r diskscan.Request) (diskscan.Respon
 // if it has a tenth of the sample, and the directory seems to have four fifths of its keys.
 func (s Scans) identify(pool directory.Pool, r diskscan.Request) (diskscan.Response, error) {
 	if pools.Overlap(s.Directory, pool) != "" {
-		return diskscan.Response{}, nil // A scan of release 0.6.0 would reject a directory that is known to be shared.
+		return diskscan.Response{}, nil // A directory that is known to be shared has another pool's files.
 	}
 	hits := map[directory.Pool]int64{} // the number of sampled files that each other private pool lists
 	var sampled int64

@@ -37,8 +37,7 @@ func Identify(d *directory.Directory, server string, pool directory.Pool,
 	return i.update(), i.moved
 }
 
-// ClearWithheld returns the update for a confirmed scan that has recorded no store, because it is of release 0.6.0 or
-// the format level is 6.
+// ClearWithheld returns the update for a confirmed scan that has recorded no store.
 func ClearWithheld(d *directory.Directory, server string, pool directory.Pool) topology.Update {
 	p := newPlanner(d)
 	p.edit(adapterOf(server, pool), func(a *topology.Attachment) { a.Withheld = false })

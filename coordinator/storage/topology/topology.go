@@ -5,7 +5,7 @@
 // that of the sender's Attachment, so everything that works on pools works per store. A backend must pass through Type
 // before it is sent to an MP server.
 //
-// The record needs format level 6, and its store IDs level 7. Package pools decides what it should say.
+// Package pools decides what the record should say.
 package topology
 
 import (
@@ -67,8 +67,8 @@ type Attachment struct {
 	// microseconds of cluster time, or 0.
 	ReplacedAt int64
 
-	// Only release 0.6.0 sets these. SharesWith is a server that writes to the same store under another pool, and holds
-	// until Store replaces it.
+	// Only the data of release 0.6.0 has these. SharesWith is a server that writes to the same store under another
+	// pool, and holds until Store replaces it.
 	Provisional bool
 	SharesWith  string
 }

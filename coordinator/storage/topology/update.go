@@ -20,7 +20,7 @@ const (
 	// Detach removes the record of an adapter.
 	Detach Action = 5
 	// Inherit moves all placements of a pool that has lost its servers to the pool of the Attachment, which may have
-	// another type or "shared" setting. It changes no record, and needs format level 7.
+	// another type or "shared" setting. It changes no record.
 	Inherit Action = 6
 )
 

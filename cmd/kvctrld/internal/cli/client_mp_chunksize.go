@@ -45,7 +45,6 @@ func newChunkSize() *clientCommand {
 type chunkSizeResponse struct {
 	ChunkSize    int64 `json:"chunk_size"`    // in tokens; 0 if the chunk size is not set yet
 	PinsReleased int   `json:"pins_released"` // pins that the change released
-	PinsStale    int   `json:"pins_stale"`    // pins of the old size that remain because an upgrade is unfinished
 }
 
 // printChunkSize prints the chunk size, and the effect of a change on the existing pins.
@@ -58,9 +57,5 @@ func printChunkSize(w io.Writer, result chunkSizeResponse) {
 	if result.PinsReleased > 0 {
 		rowf(w, "released all pins and leases (%d), because they named chunks of the old size; pin the prompts again",
 			result.PinsReleased)
-	}
-	if result.PinsStale > 0 {
-		row(w, "the existing pins name chunks of the old size and protect nothing; pin the prompts again, and after "+
-			"the upgrade release the old pins with kvctrld unpin --id")
 	}
 }

@@ -173,7 +173,7 @@ func (c *clientCommand) printServersAsJSON(response []byte, status coordinatorSt
 	if err != nil {
 		return err
 	}
-	footprints, _ := fetchByID("/instances/worth") // Older releases do not have the route.
+	footprints, _ := fetchByID("/instances/worth") // An error only omits these fields.
 	pools := c.fetchOwnPools()
 	versions := c.fetchVersions()
 	document, err := decodeResponse[jsonObject](response, nil)
@@ -208,8 +208,8 @@ func valueOrNull[V any](m map[string]V, key string) any {
 	return nil
 }
 
-// fetchFootprints returns, by server ID, the formatted amount of data that only that MP server holds. Errors are
-// ignored, because older releases do not have the route.
+// fetchFootprints returns, by server ID, the formatted amount of data that only that MP server holds. After an
+// error, the column is empty.
 func (c *clientCommand) fetchFootprints() map[string]string {
 	footprints, _ := decodeResponse[struct{ Instances []api.Footprint }](c.get(replica.Servers, "/instances/worth"))
 	byID := map[string]string{}
@@ -222,8 +222,7 @@ func (c *clientCommand) fetchFootprints() map[string]string {
 	return byID
 }
 
-// fetchVersions returns the known versions of LMCache by server ID. Errors are ignored, because older releases do not
-// have the route.
+// fetchVersions returns the known versions of LMCache by server ID. After an error, the column is empty.
 func (c *clientCommand) fetchVersions() map[string]string {
 	fleet, _ := decodeResponse[struct{ Servers []jsonObject }](c.get(replica.Servers, "/fleet/servers"))
 	byID := map[string]string{}
@@ -243,8 +242,7 @@ type backendUsage struct {
 	Capacity int64  `json:"capacity_bytes,omitempty"`
 }
 
-// fetchOwnPools returns, by server ID, the L2 pools that are not shared. Errors are ignored, because older releases do
-// not have the route.
+// fetchOwnPools returns, by server ID, the L2 pools that are not shared. After an error, it returns none.
 func (c *clientCommand) fetchOwnPools() map[string][]backendUsage {
 	type pool struct {
 		backendUsage

@@ -156,7 +156,7 @@ func (c *purgeCommand) run() error {
 	}
 	response, err := c.postQuery(replica.Servers, "/cache/purge-preview?consistency=linearizable", body)
 	if isUnknownRoute(err) {
-		return errors.New("this cluster cannot purge: it runs a release before 0.5, or has eviction disabled")
+		return errors.New("this cluster cannot purge, because eviction is disabled")
 	}
 	if c.dryRun {
 		return printResponse(c.clientCommand, response, err, func(w io.Writer, p purgePreview) {
@@ -299,9 +299,7 @@ func (r *purgeReport) print(w io.Writer, what string, requireVerified bool) {
 		} else {
 			rowf(w, "purge of %s %s, but is not verified, so some chunks may remain", what, outcome)
 		}
-		if r.Scope != "" { // Releases before 0.8 state none.
-			row(w, "verification covers "+r.Scope)
-		}
+		row(w, "verification covers "+r.Scope)
 		row(w, "every replica has erased the token IDs that nothing else uses")
 	}
 	row(w, "engines keep the prompts in their own GPU and CPU caches until they restart")

@@ -188,8 +188,8 @@ func (p probeResult) isOtherReplica(other probeResult) bool {
 // knowsLeader reports whether the probed replica named a current leader.
 func (p probeResult) knowsLeader() bool { return p.Leader.NodeID != "" }
 
-// reportsPlane reports whether the status says which plane the probed port serves. It is false for an older release,
-// and for a probe that got an error response.
+// reportsPlane reports whether the status says which plane the probed port serves. It is false for a probe that
+// got an error response.
 func (p probeResult) reportsPlane() bool { return p.Plane != "" }
 
 // clusterIncludes reports whether addr belongs to the cluster of the probed replica. If addr is in responders, the

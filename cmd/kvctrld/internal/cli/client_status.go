@@ -153,7 +153,7 @@ func (c *clientCommand) collectProblems(unusable []probeResult) []problem.Proble
 // printStatus prints the problems, the member table, and a summary of the cluster and the fleet. Unless verbose is set,
 // a healthy cluster of three replicas takes at most nine lines, which leaves one of ten for the running jobs.
 func printStatus(w io.Writer, status replica.Status, outage string, verbose bool) {
-	if status.Problems != nil { // Older releases do not report problems.
+	if status.Problems != nil {
 		printProblems(w, status.Problems, outage)
 	}
 	printMembers(w, status.Status, status.Problems, verbose)

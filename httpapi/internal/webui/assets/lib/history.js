@@ -15,7 +15,6 @@ export let marks = [];
 export async function fetchHistory() {
   const after = Math.max((samples?.time_ms.at(-1) ?? 0) - overlapMs, 0);
   const {marks: newMarks = [], ...update} = await get("/admin/history", {scope: "cluster", after});
-  if (!update.replicas) return; // During an upgrade, an older replica responds with only its own history.
   const times = samples?.time_ms ?? [];
   const first = times.filter(t => t < update.time_ms.at(-1) - historyMs).length;
   const end = update.time_ms.length ? times.filter(t => t < update.time_ms[0]).length : times.length;

@@ -32,7 +32,7 @@ export function errorOf(operation) {
 }
 
 // statusOf returns the status of an operation. A drain or warm-up is either done or failed, as in the CLI's exit code.
-// Releases up to 0.3.0 recorded both outcomes as "partial" if only a part was copied.
+// The records that releases up to 0.3.0 have stored say "partial" for both if only a part was copied.
 // A successful purge is either verified or unverified. A command that has affected nothing is not shown as done.
 export function statusOf(operation) {
   if (isCopyJob(operation) && operation.status === "partial") return errorOf(operation) ? "failed" : "done";
