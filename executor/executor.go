@@ -47,7 +47,7 @@ func New(o Options) (*Executor, error) {
 	e.opts = o
 	e.zmq = newZMQDialer()
 	e.commands = lifecycle.New(lifecycle.Options{
-		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
+		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: logWait, MaxOpen: o.MaxOpen,
 		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished, Panics: o.Panics,
 		PauseClock: e.pauseClock,
 	})
@@ -110,6 +110,9 @@ func Recorded(reg *registry.Registry, c Command) (ev registry.Event, known bool,
 // worker that has given up on a peer can still report it.
 const DefaultDeadline = 40 * time.Second
 
+// logWait is the longest wait for an entry to be committed.
+const logWait = 10 * time.Second
+
 // Options are the dependencies and limits of an executor.
 type Options struct {
 	Log      lifecycle.Log
@@ -128,8 +131,6 @@ type Options struct {
 	UnsafeCommands bool
 	// Deadline is the default of Command.Deadline (DefaultDeadline).
 	Deadline time.Duration
-	// LogWait is the longest wait for an entry to be committed (10 s).
-	LogWait time.Duration
 	// MaxOpen is the largest number of open commands (2,048); more are refused with ErrBusy. One engine may use
 	// only a share of this limit and the next.
 	MaxOpen int
@@ -151,7 +152,6 @@ func (o Options) withDefaults() Options {
 	}
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	o.Deadline = cmp.Or(o.Deadline, DefaultDeadline)
-	o.LogWait = cmp.Or(o.LogWait, 10*time.Second)
 	o.MaxOpen = cmp.Or(o.MaxOpen, 2048)
 	o.MaxTokens = cmp.Or(o.MaxTokens, 40<<20)
 	return o
@@ -166,9 +166,9 @@ func (o Options) Validate() error {
 	if o.Registry == nil {
 		faults = append(faults, errors.New("no Registry"))
 	}
-	if o.Deadline < 0 || o.LogWait < 0 || o.MaxOpen < 0 || o.MaxTokens < 0 {
-		faults = append(faults, fmt.Errorf("negative limits: Deadline %s, LogWait %s, MaxOpen %d, MaxTokens %d",
-			o.Deadline, o.LogWait, o.MaxOpen, o.MaxTokens))
+	if o.Deadline < 0 || o.MaxOpen < 0 || o.MaxTokens < 0 {
+		faults = append(faults, fmt.Errorf("negative limits: Deadline %s, MaxOpen %d, MaxTokens %d",
+			o.Deadline, o.MaxOpen, o.MaxTokens))
 	}
 	return errors.Join(faults...)
 }

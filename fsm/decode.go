@@ -49,13 +49,6 @@ func Decode(entry []byte) (Entry, error) {
 	return Entry{Type: env.typ, Version: env.version, Value: value}, nil
 }
 
-// Check returns an error if an FSM of this build would refuse the entry. A leader calls
-// it before it proposes, because an entry that is refused after it has been committed
-// stops every replica. The error is a *RejectedError.
-//
-// Check refuses all plane entries. Use FSM.Check for those.
-func Check(entry []byte) error { return (&decoder{}).check(entry, registry.NewestLevel) }
-
 // check returns a *RejectedError if the entry is invalid or requires a format level above level.
 func (d *decoder) check(entry []byte, level int) error {
 	if _, _, r := d.read(entry, level); r != nil {
@@ -64,8 +57,9 @@ func (d *decoder) check(entry []byte, level int) error {
 	return nil
 }
 
-// Check is like the package-level Check, but also validates the entries of this FSM's planes. It refuses an entry
-// that requires a higher format level than the cluster has.
+// Check returns a *RejectedError if this FSM or one of its planes would reject the entry, or if the entry requires a
+// higher format level than the cluster has. A leader calls it before it proposes, because an entry that is rejected
+// after it has been committed stops every replica.
 func (f *FSM) Check(entry []byte) error {
 	d := decoder{planes: f.opts.Planes}
 	return d.check(entry, f.Registry().Level())

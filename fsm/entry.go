@@ -55,9 +55,6 @@ const (
 	trailerSize = 4 // CRC32C, little endian, over everything before it
 )
 
-// EntryVersion is the newest version of any type that this build reads.
-const EntryVersion = 2
-
 // String returns the type's name, or its number when this build does not know it.
 func (t Type) String() string {
 	if v, ok := entrySpecs[t]; ok {

@@ -58,11 +58,9 @@ type LivenessOptions struct {
 	// WorkerTimeout is LMCache's lmcache_worker_timeout. Default 300s. Unlike in LMCache,
 	// it counts from the last message of any kind.
 	WorkerTimeout time.Duration
-	// SuspectAfter is the silence after which a worker that sends heartbeats is marked
-	// suspect, and lookups no longer offer it first. SyncTimeout is LMCache's
-	// full_sync_timeout_s. 0 selects the registry's defaults (60s, 300s), a negative value
-	// means never.
-	SuspectAfter, SyncTimeout time.Duration
+	// SyncTimeout is LMCache's full_sync_timeout_s. 0 selects the registry's default (300s), and a negative value means
+	// never.
+	SyncTimeout time.Duration
 
 	// Clock is the cluster time (cluster.Node.Clock). Default: the system's clock.
 	Clock *clustertime.Clock
@@ -131,11 +129,10 @@ func (o *livenessReporter) commitReport(ctx context.Context, now, since registry
 	workers := reg.Workers("")
 	plan := reportInputs{
 		Now: now, Since: since, Timeout: timeout,
-		SuspectAfter: registry.Micros(o.SuspectAfter.Microseconds()),
-		SyncTimeout:  registry.Micros(o.SyncTimeout.Microseconds()),
-		Waits:        o.registryNeedsTime(totals, workers, now),
-		Workers:      workers,
-		Leftovers:    map[registry.WorkerRef]bool{},
+		SyncTimeout: registry.Micros(o.SyncTimeout.Microseconds()),
+		Waits:       o.registryNeedsTime(totals, workers, now),
+		Workers:     workers,
+		Leftovers:   map[registry.WorkerRef]bool{},
 	}
 	for _, w := range reg.LeftoverRanks(now - leftoverWait) {
 		plan.Leftovers[w] = true

@@ -296,7 +296,7 @@ func TestSplitReport(t *testing.T) {
 	}
 	merged := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
 	for i, p := range parts {
-		if err := fsm.Check(fsm.EncodeLivenessReport(p)); err != nil {
+		if err := memlog.New().Check(fsm.EncodeLivenessReport(p)); err != nil {
 			t.Errorf("part %d: %v", i, err)
 		}
 		if p.At != report.At || p.SuspectAfter != report.SuspectAfter || p.SyncTimeout != report.SyncTimeout {

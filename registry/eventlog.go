@@ -225,8 +225,8 @@ func (l *eventLog) interrupt(term uint64, at Micros, level int, opts Options) (i
 
 // expire deletes the finished operations that are past their retention, in order of finish. An operation whose finish
 // time came from a fast clock therefore also delays the deletion of later operations.
-func (l *eventLog) expire(now Micros, opts Options) {
-	for len(l.finished) > 0 && now-l.finished[0].Finished > opts.EventMaxAge {
+func (l *eventLog) expire(now Micros) {
+	for len(l.finished) > 0 && now-l.finished[0].Finished > eventMaxAge {
 		l.drop(l.finished[0])
 	}
 	l.expireRetired(now)

@@ -42,7 +42,7 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 		}
 	}
 	r.confirmMoves(l.At)
-	r.events.expire(r.state.Time, r.opts)
+	r.events.expire(r.state.Time)
 	r.expireSessions()
 	r.expireMarks()
 }

@@ -121,22 +121,25 @@ const (
 	hour   Micros = 3600 * second
 )
 
+const (
+	eventMaxAge   = 24 * hour // age at which a finished event is dropped
+	sessionMaxAge = hour      // silence after which a batch session is forgotten
+)
+
 // Options bound what a registry keeps. The zero value of each field means its
 // default.
 //
 // Determinism: all but SyncThreshold, Shards and Memory decide what Apply does, so they must be equal
 // on every replica. kvctrld leaves them at their defaults; tests set them small.
 type Options struct {
-	MaxEvents     int    // finished events kept (10 000)
-	MaxOpenEvents int    // events open at a time (4 096); more are refused
-	EventMaxAge   Micros // age at which a finished event is dropped (24 h)
+	MaxEvents     int // finished events kept (10 000)
+	MaxOpenEvents int // events open at a time (4 096); more are refused
 
 	// ConfirmWithin is how long a finished move waits for its destination's events before
 	// it is called unconfirmed (30 s).
 	ConfirmWithin Micros
 
-	MaxSessions   int    // batch sessions remembered (1 024); the least recently used is evicted
-	SessionMaxAge Micros // silence after which a session is forgotten (1 h)
+	MaxSessions int // batch sessions remembered (1 024); the least recently used is evicted
 
 	MaxWorkers   int // workers registered at a time (65 536)
 	MaxRanks     int // workers of one instance (1 024)
@@ -160,10 +163,8 @@ type Options struct {
 func (o Options) withDefaults() Options {
 	o.MaxEvents = cmp.Or(o.MaxEvents, 10_000)
 	o.MaxOpenEvents = cmp.Or(o.MaxOpenEvents, 4096)
-	o.EventMaxAge = cmp.Or(o.EventMaxAge, 24*hour)
 	o.ConfirmWithin = cmp.Or(o.ConfirmWithin, 30*second)
 	o.MaxSessions = cmp.Or(o.MaxSessions, 1024)
-	o.SessionMaxAge = cmp.Or(o.SessionMaxAge, hour)
 	o.MaxWorkers = cmp.Or(o.MaxWorkers, 1<<16)
 	o.MaxRanks = cmp.Or(o.MaxRanks, 1024)
 	o.MaxLocations = cmp.Or(o.MaxLocations, 64)
@@ -174,8 +175,8 @@ func (o Options) withDefaults() Options {
 
 // Validate returns an error if a value is out of bounds.
 func (o Options) Validate() error {
-	if least := min(o.MaxEvents, o.MaxOpenEvents, int(o.EventMaxAge), int(o.ConfirmWithin), o.MaxSessions,
-		int(o.SessionMaxAge), o.MaxWorkers, o.MaxRanks, o.MaxLocations, o.MaxSyncEvicts); least < 0 {
+	if least := min(o.MaxEvents, o.MaxOpenEvents, int(o.ConfirmWithin), o.MaxSessions,
+		o.MaxWorkers, o.MaxRanks, o.MaxLocations, o.MaxSyncEvicts); least < 0 {
 		return fmt.Errorf("a bound is %d: it must be at least 1, or 0 for the default", least)
 	}
 	if o.SyncThreshold < 0 || o.SyncThreshold > 1 {

@@ -72,11 +72,11 @@ func (r *Registry) AcceptBatch(id SessionID, number uint64) bool {
 	return true
 }
 
-// expireSessions deletes the sessions that have been idle for longer than Options.SessionMaxAge. Their batchers have
+// expireSessions deletes the sessions that have been idle for longer than sessionMaxAge. Their batchers have
 // exited, or will not retry a batch of that age.
 func (r *Registry) expireSessions() {
 	for id, s := range r.sessions {
-		if r.state.Time-s.Seen > r.opts.SessionMaxAge {
+		if r.state.Time-s.Seen > sessionMaxAge {
 			delete(r.sessions, id)
 		}
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // EachCandidate yields the chunks in a scope that a selection picks for each of the given servers, with the server's
-// ID. Unlike Candidates, it has no limit and does not sort. The order is the same for the same history of writes. The
+// ID. The order is the same for the same history of writes. The
 // loop body runs without the table's lock, and the candidate is valid until the next iteration.
 //
 // Cost: EachCandidate reads all rows, without blocking the writer for long.

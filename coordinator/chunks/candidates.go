@@ -1,13 +1,8 @@
 package chunks
 
-import (
-	"cmp"
-	"math/bits"
+import "math/bits"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
-)
-
-// Selection determines which chunks Table.Candidates and Table.EachCandidate return for a server.
+// Selection determines which chunks Table.EachCandidate yields for a server.
 type Selection uint8
 
 const (
@@ -36,12 +31,9 @@ type Candidate struct {
 	// Spare is true if the fleet keeps the chunk when the queried server evicts it. It is set only for the selection
 	// PresentInL1.
 	Spare bool
-	// Pinned is true if Scope.Pinned names the chunk, and Accesses is the number of reads by all servers. Only
-	// EachCandidate sets them.
+	// Pinned is true if Scope.Pinned names the chunk, and Accesses is the number of reads by all servers.
 	Pinned   bool
 	Accesses uint32
-
-	position Cursor // sort key
 }
 
 // Keys returns the number of keys in the candidate, which is one per selected rank.
@@ -49,56 +41,6 @@ func (c *Candidate) Keys() int64 { return int64(bits.OnesCount16(c.Ranks)) }
 
 // Bytes returns the total size of the candidate's keys.
 func (c *Candidate) Bytes() int64 { return c.Keys() * c.BytesPerRank }
-
-// Cursor is a position in the sort order of copy candidates: the most often read first, and among those the most
-// recently used first. The zero value is the start of the order. A Cursor is valid only for the table that returned it.
-type Cursor struct {
-	invertedAccesses uint32 // bitwise complement of the access count, so that higher counts sort first
-	idleMinutes      int64
-	rowNum           uint32 // breaks ties
-}
-
-// compare orders positions from the first copy candidate to the last.
-func (c Cursor) compare(other Cursor) int {
-	return cmp.Or(
-		cmp.Compare(c.invertedAccesses, other.invertedAccesses),
-		cmp.Compare(c.idleMinutes, other.idleMinutes),
-		cmp.Compare(c.rowNum, other.rowNum),
-	)
-}
-
-// Candidates returns the chunks in a scope that a selection picks for a server: the most often read first, and among
-// those the most recently used first. It returns at most limit chunks. omittedBytes is the total
-// size of the selected chunks beyond the limit.
-//
-// Cost: Candidates reads all rows, without blocking the writer for long.
-func (t *Table) Candidates(
-	server string, selection Selection, scope Scope, limit int,
-) (candidates []Candidate, omittedBytes int64) {
-	byPosition := func(a, b Candidate) int { return a.position.compare(b.position) }
-	best := smallestN[Candidate]{limit: limit, compare: byPosition}
-	var selectedBytes int64
-	t.scanOwners(scope, func(scan *ownerScan, rowNum uint32, row *rows.Row) {
-		c := scan.selectFor(scan.ownerOf(server), selection)
-		if c.Ranks == 0 {
-			return
-		}
-		selectedBytes += c.Bytes()
-		c.IdleMinutes = t.idleMinutes(row, scope.NowMinute)
-		c.position = Cursor{invertedAccesses: ^row.Accesses, idleMinutes: c.IdleMinutes, rowNum: rowNum}
-		if best.accepts(c) { // Allocate the hash only for a candidate that is kept.
-			c.Family = t.families.entries[row.Family()].key
-			c.Hash = string(t.appendHash(nil, row, t.longHashes[rowNum]))
-			best.add(c)
-		}
-	})
-	candidates = best.sorted()
-	omittedBytes = selectedBytes
-	for i := range candidates {
-		omittedBytes -= candidates[i].Bytes()
-	}
-	return candidates, omittedBytes
-}
 
 // ownerOf returns a server's state for the current row, which is empty if the server holds nothing of the row.
 func (s *ownerScan) ownerOf(server string) *ownerState {

@@ -13,13 +13,6 @@ type TierFootprint struct {
 // is in both.
 type Footprint [numTierSlots]TierFootprint
 
-// Footprints returns the footprint of each of the given servers, by server ID, over the chunks that were used in the
-// windowMinutes before nowMinute, a Unix minute. It is FootprintsIn for a scope in which every copy on those servers
-// and in all shared pools counts as confirmed.
-func (t *Table) Footprints(servers map[string]bool, nowMinute, windowMinutes int64) map[string]Footprint {
-	return t.FootprintsIn(fullyTrustedScope(servers, nowMinute, windowMinutes))
-}
-
 // FootprintsIn returns the footprint of each server in a scope, by server ID.
 //
 // Cost: FootprintsIn reads all rows, without blocking the writer for long.

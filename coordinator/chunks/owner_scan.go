@@ -35,17 +35,6 @@ type Trust struct {
 	Preference int
 }
 
-// fullyTrustedScope returns a scope in which all copies on the given servers and in all shared pools are confirmed.
-func fullyTrustedScope(servers map[string]bool, nowMinute, windowMinutes int64) Scope {
-	scope := Scope{Servers: map[string]Trust{}, NowMinute: nowMinute, WindowMinutes: windowMinutes}
-	for instance, exists := range servers {
-		if exists {
-			scope.Servers[instance] = Trust{L1: true, L2: true}
-		}
-	}
-	return scope
-}
-
 // ownerScan is the state of a full table scan that groups each row's records by owner: by server or shared pool.
 // Footprints and copy candidates are computed from these groups.
 type ownerScan struct {

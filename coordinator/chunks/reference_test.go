@@ -426,25 +426,6 @@ func (t *referenceTable) Usage() []Usage {
 	return slices.Collect(maps.Values(sums))
 }
 
-// Oldest returns all L2 keys of one tenant, by ascending time of last use and then by rank.
-func (t *referenceTable) Oldest(salt string) (entries []Entry) {
-	for key := range t.chunks {
-		for rank := range ranksPerFamily {
-			if entry := t.entry(key, rank, Filter{Tier: L2}); key.Salt == salt && len(entry.Placements) > 0 {
-				entries = append(entries, entry)
-			}
-		}
-	}
-	lastUsed := func(entry Entry) uint64 {
-		key, _ := referenceKeyOf(entry.Key)
-		return t.chunks[key].lastUsed
-	}
-	slices.SortFunc(entries, func(a, b Entry) int {
-		return cmp.Or(cmp.Compare(lastUsed(a), lastUsed(b)), cmp.Compare(a.Rank, b.Rank))
-	})
-	return entries
-}
-
 func (t *referenceTable) Footprints(servers map[string]bool, nowMinute, windowMinutes int64) map[string]Footprint {
 	footprints := map[string]Footprint{}
 	for instance := range servers {

@@ -157,17 +157,6 @@ func (pages chunkPages) export() []ChunkTokens {
 	return exported
 }
 
-// InCurrentGeneration reports whether the current generation has a chunk's token IDs, so that a proposer can omit them
-// from the log. After DropGenerations, it reports whether the prefix store has the token IDs and will keep them.
-func (d *Directory) InCurrentGeneration(hash []byte) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	if d.prefixStoreOnly {
-		return !d.Prefixes().Needs(hash)
-	}
-	return d.generations.current.byHash[string(hash)] != nil
-}
-
 // CurrentGeneration returns the number and the estimated size of the current generation of token IDs. A proposer that
 // finds the generation too large puts the next number into its entry; see RotateGenerations.
 func (d *Directory) CurrentGeneration() (number uint64, sizeBytes int64) {

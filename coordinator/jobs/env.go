@@ -77,8 +77,6 @@ type Directory interface {
 	WithdrawnFromP2P(id string) bool
 	// P2PTransportsDiffer reports whether two servers are known to be unable to read from each other.
 	P2PTransportsDiffer(a, b string) bool
-	// MarkedServers returns the IDs of the servers that are marked as draining, drained or warming.
-	MarkedServers() []string
 	// SentTokenIDs reports whether this replica has received token IDs from a server.
 	SentTokenIDs(id string) bool
 	// OmitsTokenIDs reports whether a server has stored new chunks, and never with token IDs.
@@ -90,8 +88,6 @@ type Directory interface {
 	Chunks() *chunks.Table
 	// Scope returns the parameters for a scan of the chunks that were used within window before now.
 	Scope(now registry.Micros, window time.Duration) chunks.Scope
-	// Footprints returns, by server ID, the bytes that each server holds in each tier.
-	Footprints(now registry.Micros, window time.Duration) map[string]chunks.Footprint
 	// Standing returns the assessment of whether copies on a server can be trusted.
 	Standing(id string) directory.Standing
 	// IndexState returns whether the index of a server is complete, incomplete or unknown.

@@ -32,7 +32,6 @@ type purgeDirectory interface {
 	Disks() (recorded, remembered []directory.Disk)
 	HasStorage(id string) bool
 	Scanned(pool directory.Pool) bool
-	Streams() []directory.Stream
 	ActiveReporters() []directory.Reporter
 	ExpiredServers() []string
 	IsActive(id string) bool

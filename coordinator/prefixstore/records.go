@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
@@ -182,18 +181,6 @@ func (e *exporter) flush(unreadable func(*exportedChunk)) {
 	}
 	e.batch = e.batch[:0]
 	e.hashes = e.hashes[:0]
-}
-
-// All returns the hash, offset and token IDs of every stored chunk. It reads the whole store into memory.
-func (s *Store) All() (all []blend.Chunk) {
-	s.eachHash((*node).hasTokens, func(hash []byte) bool {
-		info, _ := s.Lookup(hash)
-		if packed, width, ok := s.AppendPacked(nil, hash); ok {
-			all = append(all, blend.Chunk{Hash: string(hash), Offset: info.Offset, Tokens: packed, Width: width})
-		}
-		return true
-	})
-	return all
 }
 
 // eachHash calls use with a copy of the hash of each node for which matches returns true. matches runs with Store.mu

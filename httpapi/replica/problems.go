@@ -29,11 +29,6 @@ func (p *Problems) AddFinding(f problem.Finding) { p.findings = append(p.finding
 // Add adds a problem that is listed as it is and never merged.
 func (p *Problems) Add(found problem.Problem) { p.AddFinding(problem.Finding{Problem: found}) }
 
-// Of adds a problem of one named instance of a kind, such as "engine".
-func (p *Problems) Of(kind, name string, found problem.Problem) {
-	p.AddFinding(problem.Finding{Problem: found, Kind: kind, Name: name})
-}
-
 // problemGroup is one problem together with the instances that have it.
 type problemGroup struct {
 	problem.Problem          // as reported for the first instance

@@ -11,8 +11,8 @@ import (
 func TestDetailedProblems_NameEverySubjectOnceAndKeepTheWording(t *testing.T) {
 	closedPort := func(p *Problems, names ...string) {
 		for _, name := range names {
-			p.Of("MP server", name, problem.Problem{Urgent: true,
-				Reason: problem.Reason{Code: "closed", Detail: "port of " + name, Advice: "restart NAME"}})
+			p.AddFinding(problem.Finding{Kind: "MP server", Name: name, Problem: problem.Problem{Urgent: true,
+				Reason: problem.Reason{Code: "closed", Detail: "port of " + name, Advice: "restart NAME"}}})
 		}
 	}
 	// The second replica reports nothing new. The third adds server c and a full disk.

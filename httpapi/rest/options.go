@@ -23,6 +23,9 @@ type baseNode interface {
 	Read(ctx context.Context, r cluster.Read) (cluster.Freshness, error)
 }
 
+// maxHeaderBytes is the largest size of a request's headers.
+const maxHeaderBytes = 64 << 10
+
 // Options are the dependencies and limits of a REST server. Node and Applied are required. Defaults are in parentheses.
 type Options struct {
 	// Name identifies the server in log and error messages.
@@ -57,8 +60,6 @@ type Options struct {
 	// at once. An idle connection takes 23 KB and a file descriptor, so keep this well
 	// below the process's limit of open files.
 	MaxConns int
-	// MaxHeaderBytes is the largest size of the headers (64 KiB).
-	MaxHeaderBytes int
 
 	// ReadWait is how long a read waits for the requested freshness if the client gives no
 	// timeout (10 s).
@@ -89,7 +90,6 @@ func (o Options) WithDefaults() Options {
 	o.BodyTimeout = cmp.Or(o.BodyTimeout, 30*time.Second)
 	o.WriteTimeout = cmp.Or(o.WriteTimeout, 30*time.Second)
 	o.IdleTimeout = cmp.Or(o.IdleTimeout, 120*time.Second)
-	o.MaxHeaderBytes = cmp.Or(o.MaxHeaderBytes, 64<<10)
 	o.DrainTimeout = cmp.Or(o.DrainTimeout, DefaultDrainTimeout)
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()
@@ -118,7 +118,6 @@ func (o Options) Validate() error {
 	require(o.MaxBodies >= o.MaxBody, "total size of all bodies %d: want at least the maximum body size, %d",
 		o.MaxBodies, o.MaxBody)
 	require(o.MaxConns > 0, "maximum number of connections %d: want at least 1", o.MaxConns)
-	require(o.MaxHeaderBytes >= 4096, "maximum header size %d bytes: want at least 4096", o.MaxHeaderBytes)
 	for _, d := range []struct {
 		name string
 		v    time.Duration

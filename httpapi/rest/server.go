@@ -78,7 +78,7 @@ func New(o Options) *Server {
 	s.HTTP = &http.Server{
 		ReadHeaderTimeout: o.HeaderTimeout,
 		IdleTimeout:       o.IdleTimeout,
-		MaxHeaderBytes:    o.MaxHeaderBytes,
+		MaxHeaderBytes:    maxHeaderBytes,
 		ErrorLog:          o.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
 		BaseContext:       func(net.Listener) context.Context { return s.Life },
 		// net/http's handler for "OPTIONS *" reads the body without a deadline, so Router handles that request.

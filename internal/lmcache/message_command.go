@@ -105,12 +105,6 @@ func (t *Token) set(bits uint64, over bool) {
 
 func (t *Token) uint64() uint64 { return binary.LittleEndian.Uint64(t.bits[:]) }
 
-// TokenOf returns v as a Token.
-func TokenOf(v int64) (t Token) {
-	t.set(uint64(v), false)
-	return t
-}
-
 // LargeTokenOf returns v, which may be above 2^63-1, as a Token.
 func LargeTokenOf(v uint64) (t Token) {
 	t.set(v, v > 1<<63-1)

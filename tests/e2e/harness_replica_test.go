@@ -278,9 +278,6 @@ func (r *Replica) Pid() int { return r.proc.cmd.Process.Pid }
 // Running reports whether the process is still running.
 func (r *Replica) Running() bool { return r.proc != nil && !r.proc.exited() }
 
-// Done is closed when the current process has exited.
-func (r *Replica) Done() <-chan struct{} { return r.proc.done }
-
 // Kill sends SIGKILL and waits for the process to exit. It does nothing if the process has
 // already exited.
 func (r *Replica) Kill() {

@@ -35,7 +35,7 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		}
 		source := newFakeSource()
 		tr := tree.NewLazy(m.BlockSize, engineBlockHasher(m), source.TokenIDs)
-		v := tree.NewView("s", routers.CPU, false)
+		v := tree.NewMultiNodeView([]string{"s"}, routers.CPU, false)
 		tr.Open(v)
 
 		// The prompt has three blocks: two in its first chunk, and one in its second.

@@ -207,26 +207,6 @@ func (p *Page) Resize(width, height int) {
 		map[string]any{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}, nil)
 }
 
-// CPUTime returns the CPU time that the page's process has used.
-func (p *Page) CPUTime() time.Duration {
-	p.b.t.Helper()
-	var response struct {
-		Metrics []struct {
-			Name  string
-			Value float64
-		}
-	}
-	p.b.mustCall(p.session, "Performance.enable", nil, nil)
-	p.b.mustCall(p.session, "Performance.getMetrics", nil, &response)
-	for _, metric := range response.Metrics {
-		if metric.Name == "ProcessTime" {
-			return time.Duration(metric.Value * float64(time.Second))
-		}
-	}
-	p.b.t.Fatal("Chromium reports no ProcessTime")
-	return 0
-}
-
 // Close closes the tab.
 func (p *Page) Close() {
 	p.b.t.Helper()

@@ -79,14 +79,6 @@ type change struct {
 	epoch         uint8         // Tree.epoch at the time of the change
 }
 
-// NewView returns a view of a server's copies in the given tiers. The view is empty until Tree.Open.
-//
-// bestTierOnly selects the behavior that llm-d needs. Only the fastest tier of each chunk is published, and
-// a block is never stored twice without a removal in between, because llm-d counts references.
-func NewView(server string, tiers routers.Tiers, bestTierOnly bool) *View {
-	return NewMultiNodeView([]string{server}, tiers, bestTierOnly)
-}
-
 // NewMultiNodeView is like NewView for an engine that stores one part of each chunk on each of several distinct
 // servers. The view contains a chunk only while all of the servers hold it.
 func NewMultiNodeView(servers []string, tiers routers.Tiers, bestTierOnly bool) *View {
