@@ -42,7 +42,7 @@ func (e *Execution) commit(entries ...[]byte) ([]cluster.Applied, error) {
 	wasProposed := e.creating.Swap(true)
 	if wasProposed {
 		<-c.ended
-		if c.err != nil {
+		if c.err != nil || len(entries) == 0 {
 			return nil, c.err
 		}
 		return e.propose(entries)
