@@ -100,8 +100,7 @@ func (s *simulation) judge() *oracle {
 	for _, c := range s.commands {
 		if c.accepted.IsZero() {
 			o.check(len(c.requests) == 0, "truth", "%s was refused, but sent", c)
-			o.check(!errors.Is(c.err, lifecycle.ErrBusy) || o.wouldHaveExpired(c), "progress",
-				"%s was refused, although it could have started in time: %v", c, c.err)
+			o.check(!errors.Is(c.err, lifecycle.ErrBusy), "progress", "%s was refused: %v", c, c.err)
 			continue
 		}
 		o.seen["outcome: "+cmp.Or(fault.Code(&c.event), "done")] = true

@@ -388,12 +388,3 @@ func (o *oracle) checkPartnerWasChecked(c *simCommand, first *request) {
 		}
 	}
 }
-
-// wouldHaveExpired reports whether an earlier command of the source was still open at the deadline of a refused one.
-func (o *oracle) wouldHaveExpired(c *simCommand) bool {
-	return slices.ContainsFunc(o.commands, func(earlier *simCommand) bool {
-		isAhead := earlier.Source.Instance == c.Source.Instance && !earlier.accepted.IsZero() &&
-			!earlier.accepted.After(c.submitted)
-		return isAhead && earlier.ended.After(c.submitted.Add(c.deadline()))
-	})
-}
