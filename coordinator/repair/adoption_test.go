@@ -139,6 +139,10 @@ func (s serverClock) CountL1(context.Context, directory.Server) (plan.L1Census, 
 	return plan.L1Census{ServerTime: time.Now().Add(s.skew)}, nil
 }
 
+func (serverClock) ReadL1Counters(context.Context, directory.Server, string) (plan.L1Counters, error) {
+	return plan.L1Counters{}, nil
+}
+
 func TestAdoption_ReportsThatAreOldByTheServersClockDoNotTakeTheStream(t *testing.T) {
 	const serverSkew = -time.Hour
 	for reportAge, wantIncarnation := range map[time.Duration]int64{0: 999, time.Minute: 1000} {
