@@ -25,6 +25,13 @@ func (e fixedEngines) Find(_ *routers.Query, into []routers.PrefixMatch) []route
 	return append(into, e...)
 }
 
+func (e fixedEngines) FindEngines(_ *routers.Query, into []routers.EnginePrefix) []routers.EnginePrefix {
+	for _, m := range e {
+		into = append(into, routers.EnginePrefix{Pod: m.Pod, Server: m.Server, NumRanks: 1, GPU: m.GPU, CPU: m.CPU})
+	}
+	return into
+}
+
 func (fixedEngines) Knows(string) bool { return true }
 
 func TestMatch_AttributesEngineGPUCacheToItsServer(t *testing.T) {

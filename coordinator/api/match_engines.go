@@ -62,7 +62,7 @@ func (s *Server) findEngines(space chunks.Namespace, tokens []uint32,
 	tag, _ := space.Tags.Get(routers.TagLoRA)
 	q := routers.Query{Tokens: tokens, Model: space.Model, Salt: space.Salt}
 	q.LoRA = pods.AdapterName(space.Model, tag)
-	into = routers.FindEngines(s.opts.Engines, &q, into)
+	into = s.opts.Engines.FindEngines(&q, into)
 	pods.AssignServers(into)
 	return slices.DeleteFunc(into, func(e routers.EnginePrefix) bool {
 		return space.Model != "" && !pods.MayRunModel(&e, space.Model)

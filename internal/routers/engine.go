@@ -68,11 +68,11 @@ type EngineIndex interface {
 	FindEngines(q *Query, into []EnginePrefix) []EnginePrefix
 }
 
-// TenantIndex is a Finder that can tell which engines hold a tenant's blocks in their own caches.
+// TenantIndex is an EngineIndex that can tell which engines hold a tenant's blocks in their own caches.
 //
 // Concurrency: all methods may be called from any goroutine.
 type TenantIndex interface {
-	Finder
+	EngineIndex
 	// Holdings returns the engines that hold blocks of a tenant, or of any tenant if salt is nil, sorted by address.
 	Holdings(salt *string) []Holding
 }
@@ -91,23 +91,6 @@ type PrefixExtender interface {
 	Finder
 	// FindAndExtend is like Find, and also extends each engine's prefix by what the engine can load from its servers.
 	FindAndExtend(q *Query, engines []EnginePrefix, into []PrefixMatch) []PrefixMatch
-}
-
-// FindEngines calls f.FindEngines if f is an EngineIndex. Otherwise it converts the pods that f.Find returns into
-// engines with one rank.
-func FindEngines(f Finder, q *Query, into []EnginePrefix) []EnginePrefix {
-	if index, ok := f.(EngineIndex); ok {
-		return index.FindEngines(q, into)
-	}
-	for _, match := range f.Find(q, nil) {
-		if match.Pod == "" {
-			continue
-		}
-		into = append(into, EnginePrefix{
-			Pod: match.Pod, Server: match.Server, NumRanks: 1, GPU: match.GPU, CPU: match.CPU, Disk: match.Disk,
-		})
-	}
-	return into
 }
 
 // PodAddress returns the canonical spelling of an engine's address, so that all configuration files name an engine in
