@@ -11,6 +11,7 @@ from typing import Any
 from unittest import mock
 
 from fake_fleet import Fleet, until
+from fake_nixl import nixlRemoteDisconnectError
 from kvctrl_lmcache._peers import _handshake, _links, _nixl
 
 LINK = "link"
@@ -129,6 +130,13 @@ class LinksTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(len(rank.nixl_agent.endpoints), 1, "the handshake may still be completed")
         with mock.patch.object(_links, "ABANDONED_SECONDS", -1):
             self.sweep(rank)
+        self.assert_has_nothing(rank)
+
+    async def test_connection_that_is_refused_during_the_handshake_is_explained(self) -> None:
+        rank: Any = self.fleet.add("c")
+        rank.nixl_agent.add_remote_agent = mock.Mock(side_effect=nixlRemoteDisconnectError)
+        with self.assertRaisesRegex(ConnectionError, "cannot reach b: .* on all ports"):
+            await rank.shake_hands("b", LINK)
         self.assert_has_nothing(rank)
 
     async def test_handshake_with_itself_fails(self) -> None:

@@ -61,11 +61,16 @@ class Links:
         if metadata == self._agent.get_agent_metadata():
             raise RuntimeError("the engine has reached itself; give each engine its own p2p_host or ports")
         connection = next((known for known in self._connections.values() if known.metadata == metadata), None)
-        if connection is None:
-            connection = _Connection(uuid.uuid4().bytes, metadata, _nixl.add_agent(self._agent, metadata), peer)
-            self._connections[connection.id] = connection
-        elif not self._agent.check_remote_metadata(connection.agent):  # NIXL has dropped the agent, which invalidates the handles.
-            self._reconnect(connection)
+        try:
+            if connection is None:
+                connection = _Connection(uuid.uuid4().bytes, metadata, _nixl.add_agent(self._agent, metadata), peer)
+                self._connections[connection.id] = connection
+            elif not self._agent.check_remote_metadata(connection.agent):  # NIXL has dropped the agent, which invalidates the handles.
+                self._reconnect(connection)
+        except Exception as error:
+            if type(error).__name__ == "nixlRemoteDisconnectError":
+                raise ConnectionError(f"NIXL cannot reach {peer}: {error}; {ADVICE}") from error
+            raise
         connection.greeted_at = time.monotonic()
         return connection.id
 
