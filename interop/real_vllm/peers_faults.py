@@ -140,6 +140,7 @@ class FaultsTest:
         self._outputs.check(destination.engine, prompt)
 
     def _check_fault(self, fault: AbstractContextManager[None], begins_in_transfer: bool = False) -> None:
+        """Behind a firewall that blocks only new connections, transfers may work, because UCX can reuse those that the faulty engine opens."""
         healthy, faulty = self._healthy, self._third()
         prompts = [self._network.held_by(faulty) for _ in range(4)]
         log_offset, start, failures = len(healthy.process.log()), time.monotonic(), self._failed_reads()
@@ -150,17 +151,20 @@ class FaultsTest:
                 healthy.probes.disable("hold")
                 pool.shutdown()
                 reads = [self._reads(faulty, self._network.held_by(healthy)), *(self._reads(healthy, prompt) for prompt in prompts[1:])]
-                expect("whether all reads have succeeded in spite of the fault", all(reads), False)
                 self._check_time_to_first_token()
                 failures, seconds = self._failed_reads() - failures, time.monotonic() - start
                 print(f"    requests that have waited for the peer in {seconds:.0f} s: {failures}", flush=True)
                 expect(f"whether at most one request in {PAUSE_SECONDS} s has waited", failures <= 1 + seconds // PAUSE_SECONDS, True)
                 errors = [self._network.copy(self._network.held_by(source), source, destination)
                           for source, destination in ((faulty, healthy), (healthy, faulty))]
-                expect(f"whether a move's error has the advice, in {errors}", ADVICE in "".join(errors), True)
+                print(f"    {reads.count(False)} of {len(reads)} reads and {sum(map(bool, errors))} of {len(errors)} moves have failed", flush=True)
+                if begins_in_transfer:
+                    expect("whether the fault stops all reads and moves", (any(reads), all(errors)), (False, True))
+                expect(f"whether a move's error has the advice, in {errors}", ADVICE in "".join(errors), any(errors))
                 self._check_sharing(healthy, self._bystander)
-                lines = healthy.process.log()[log_offset:].splitlines()
-                expect("whether the log names the peer, with the advice", any(faulty.ip in line and ADVICE in line for line in lines), True)
+                if failures or errors[0]:  # A transfer to the healthy engine has failed.
+                    lines = healthy.process.log()[log_offset:].splitlines()
+                    expect("whether the log names the peer, with the advice", any(faulty.ip in line and ADVICE in line for line in lines), True)
         self._check_resumption(healthy, faulty)
 
     def _check_resumption(self, first: Node, second: Node) -> None:
