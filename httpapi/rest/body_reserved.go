@@ -51,7 +51,7 @@ func (s *Server) ReadReservedBody(w http.ResponseWriter, r *http.Request, headSi
 }
 
 // bufferFor returns an empty buffer into which appendAtMost can read one byte more than size.
-func bufferFor(size int64) []byte { return getBody(int(size) + 1 + bytes.MinRead) }
+func bufferFor(size int64) []byte { return recycledBody(int(size) + 1 + bytes.MinRead) }
 
 // appendAtMost reads until the input ends or dst has the given size. It allocates only if dst comes within
 // bytes.MinRead of its capacity.
