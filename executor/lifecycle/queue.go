@@ -13,7 +13,7 @@ const (
 	// The service time is the median of the latest maxSamples, so a stall does not affect it. It is unknown with fewer
 	// than minSamples.
 	minSamples, maxSamples = 3, 9
-	// minFlood is how many commands must have joined a queue since it was last empty before it can count as flooded.
+	// minFlood is the length that a queue must have reached since it was last empty before it can count as flooded.
 	minFlood = 16
 )
 
@@ -26,7 +26,7 @@ type queue struct {
 	entries   []*entry
 	turnBegan time.Time
 	samples   map[class]*samples
-	joined    int
+	peak      int  // the highest length
 	hasMissed bool // A command has expired, or has yielded.
 }
 
@@ -75,7 +75,7 @@ func (qs queues) join(j Job, now time.Time) *entry {
 	e := &entry{queue: q, member: member, class: class{j.Kind, j.Tokens > 0}, expires: now.Add(j.Timeout),
 		priority: j.priority()}
 	q.entries = append(q.entries, e)
-	q.joined++
+	q.peak = max(q.peak, len(q.entries))
 	return e
 }
 
@@ -119,7 +119,7 @@ func (qs queues) leave(e *entry, how departure, now time.Time) {
 func (e *entry) mustYield(now time.Time) bool {
 	q := e.queue
 	s := q.samples[e.class]
-	if q.joined < minFlood || s == nil || s.median == 0 {
+	if q.peak < minFlood || s == nil || s.median == 0 {
 		return false
 	}
 	isFlooded := q.hasMissed

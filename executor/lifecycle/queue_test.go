@@ -50,3 +50,22 @@ func TestQueue_OnlyAFloodYieldsToAClear(t *testing.T) {
 		})
 	}
 }
+
+// A few clients keep a slow member busy. However many commands they have sent, they are no flood.
+func TestQueue_ShortQueueNeverYields(t *testing.T) {
+	qs := queues{}
+	now := time.Now()
+	pin := Job{Kind: registry.CommandPin, Tokens: 1, Timeout: 1500 * time.Millisecond}
+	first := qs.join(pin, now)
+	for range 2 * minFlood {
+		next := qs.join(pin, now)
+		now = now.Add(time.Second)
+		qs.leave(qs.join(pin, now), expired, now)
+		qs.leave(first, served, now)
+		first = next
+	}
+	qs.join(Job{Kind: registry.CommandClear, Timeout: pin.Timeout}, now)
+	if first.mustYield(now) {
+		t.Error("got a pin that yields, want it to run")
+	}
+}
