@@ -30,8 +30,5 @@
 //	for p := range s.Pages() { l.Load(p) } // any goroutine: load the snapshot into the Loader l
 //	s.Release()
 //
-// coordinator/directory writes to the table, and coordinator saves and restores its snapshots. coordinator/api,
-// coordinator/feed, coordinator/repair and coordinator/servers read the table.
-//
 // DESIGN.md explains the data structure, the invariants and the measured costs.
 package chunks

@@ -7,7 +7,4 @@
 //   - metrics.go: GET /metrics
 //   - prober*.go: background checks of the servers' HTTP ports, for kvctrld status
 //   - pacer.go: the pauses between periodic requests
-//
-// coordinator/servers exports Client, Prober and the types in their signatures as aliases, so their methods and fields
-// are public API and must not grow. Add a function that takes the client instead, like Status and Poll.
 package client

@@ -6,7 +6,7 @@ import (
 )
 
 // This file holds the directory's part in repairing the L1 index after an event gap. The leader collects
-// the evidence (package heal), and commits its conclusions as L1Repair entries.
+// the evidence (package repair), and commits its conclusions as L1Repair entries.
 
 // StreamRef identifies one position in the event stream of one server process.
 type StreamRef struct {

@@ -8,7 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// This file applies the entries that repair an incomplete L2 pool. The leader (package heal) has a server list the
+// This file applies the entries that repair an incomplete L2 pool. The leader (package repair) has a server list the
 // pool's keys, compares the list with the index, and commits the differences. A scan of a directory (kvctrld scan)
 // commits the same entries. One pool is repaired at a time.
 

@@ -1,10 +1,9 @@
 // Package servers manages the caches of LMCache's MP servers: it deletes, prefetches and moves chunks,
 // drains and warms servers, and keeps tenants within their quotas.
 //
-// Client sends single requests, from any replica. Only the leader changes anything, through a Commander.
+// Package client sends the requests, from any replica. Only the leader changes anything, through a Commander.
 // The directory does not change when a request is sent, but when the server reports what it has done.
 //
-//   - aliases.go: the public names of coordinator/client, which sends all requests to MP servers
 //   - gate.go: the check before every delete
 //   - command*.go: deletes and prefetches, which are sent at most once
 //   - move.go, copy.go: starting moves, drains and warm-ups, whose planners are in coordinator/jobs

@@ -8,7 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/repair/l1repair"
 )
 
-// This file drives the L1 repair, as package heal does in production.
+// This file drives the L1 repair, as package repair does in production.
 
 const (
 	readLockTTL       = 300 * time.Second
