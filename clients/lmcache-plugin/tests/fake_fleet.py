@@ -140,7 +140,6 @@ class Rank:
         engine.token_database.process_tokens = process_tokens
         engine.storage_manager = SimpleNamespace(
             local_cpu_backend=self.local_cpu_backend,
-            storage_backends=self.stores,
             get_active_storage_backends=lambda location: [(name, self) for name in ([location] if location else [CPU, *self.stores])],
             batched_put=batched_put,
             batched_contains=batched_contains,

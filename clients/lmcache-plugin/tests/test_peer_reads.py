@@ -126,16 +126,12 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         await end_of_stores()
         self.assertEqual(self.reader.stores["remote"], "")
 
-    async def test_engine_with_a_remote_store_reads_only_from_peers_that_compare_all_settings(self) -> None:
+    async def test_remote_store_gets_no_chunks_of_a_peer_that_compares_fewer_settings(self) -> None:
         self.holder.compares_all_settings = False
-        self.assertEqual(await self.reader.read("abc"), "abc")
-        self.reader.store("12345678")
-        self.fleet.add("current", "ab")
-        reader = self.fleet.add("sharing")
-        reader.stores["remote"] = ""
-        with self.assertLogs("kvctrl_lmcache", "WARNING") as logs:
-            self.assertEqual(await reader.read("abc"), "ab")
-        self.assertRegex(logs.output[0], "the peer holder .* plugin 0.15")
+        self.reader.stores["remote"] = ""
+        self.assertEqual(await self.reader.read("abc", may_store=True), "abc")
+        await end_of_stores()
+        self.assertEqual(self.reader.stores, {DISK: "abc", "remote": ""})
 
     async def test_unreachable_peer_costs_no_pages_and_delays_one_request_after_each_pause(self) -> None:
         self.reader.store("12345678")

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from .._cache import _cpu
 from .._cache._eviction_holds import hold_for_transfer
-from .._lmcache import OWN_BACKENDS, Engine, Entry, Key, P2PBackend
+from .._lmcache import Engine, Entry, Key, P2PBackend
 from .._moves import _compatibility, _transfer
 from .._sharing import _weights
 from . import _handshake, _lender, _links, _metrics, _stores
@@ -129,7 +129,6 @@ class Peer:
             return 0
         with contextlib.ExitStack() as holds:
             try:
-                self._check_offer(offer)
                 pages = await self._pull(offer["addresses"], need.known, holds)
             except Exception:
                 with contextlib.suppress(asyncio.TimeoutError):  # The loan then expires.
@@ -143,13 +142,8 @@ class Peer:
             with _weights.of(self._cpu).accepting(identity, "the peer"):  # The weights may have changed during the transfer.
                 self._cpu.batched_submit_put_task(keys, pages)
             if need.may_store:
-                _stores.start(self._engine, identity, keys)
+                _stores.start(self._engine, identity, keys, may_share=bool(offer.get(_lender.COMPARES_ALL_SETTINGS)))
             return sum(page.get_physical_size() for page in pages)
-
-    def _check_offer(self, offer: Message) -> None:
-        """The keys of a shared store vouch for all settings, both of these chunks and of those that are computed from them."""
-        if not offer.get(_lender.COMPARES_ALL_SETTINGS) and self._engine.storage_manager.storage_backends.keys() - OWN_BACKENDS:
-            raise Refused("it has the engine plugin 0.15, which does not compare all settings, and this engine has a remote store")
 
     async def _pull(self, addresses: list[int], known: int, holds: contextlib.ExitStack) -> list[Entry]:
         """Returns the pages that it has filled, or none if they would not exceed the known chunks. Closing holds releases them."""
