@@ -233,11 +233,10 @@ func TestSyncSlots_FollowerNeedsGrant(t *testing.T) {
 		wantGranted    bool
 		wantUnanswered uint64
 	}{
-		"timeout":                    {err: context.DeadlineExceeded, wantUnanswered: 1},
-		"invalid response":           {response: "x", wantUnanswered: 1},
-		"denied":                     {response: `{"granted":false}`},
-		"denied by an older release": {response: `{"granted":false,"full":true}`},
-		"granted":                    {response: `{"granted":true,"reason":"r"}`, wantGranted: true},
+		"timeout":          {err: context.DeadlineExceeded, wantUnanswered: 1},
+		"invalid response": {response: "x", wantUnanswered: 1},
+		"denied":           {response: `{"granted":false}`},
+		"granted":          {response: `{"granted":true,"reason":"r"}`, wantGranted: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newFakeCluster(t, 1, noFaults)

@@ -66,7 +66,7 @@ func TestClock_SlewsToTheMedian(t *testing.T) {
 	})
 }
 
-// A replica of release 0.4 gives its time only to the second.
+// A sample over a slow link has a large error.
 func TestClock_ImpreciseSamples(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, own := range []time.Duration{0, time.Hour} {

@@ -80,7 +80,7 @@ func TestStatus_SuggestsRemovingTheAddressOfAFormerMember(t *testing.T) {
 	}
 }
 
-// Older releases keep reporting the lag from an unreachable replica's last report.
+// An unreachable replica's last report says nothing about its lag.
 func TestStatus_HidesTheLagOfAnUnreachableReplica(t *testing.T) {
 	r := startFakeReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"n1"},"commit_index":8,` +
 		`"nodes":[{"node_id":"n2","role":"follower","voter":true,"reachable":false,"applied_index":8,"lag":0}]}`})
