@@ -18,9 +18,10 @@ import (
 // runCLI runs a client command of the binary against replicas.
 func runCLI(t *testing.T, addrs string, args ...string) (code int, stdout, stderr string) {
 	t.Helper()
+	binary := Binary(t) // The build must not count against the time limit.
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, Binary(t), append(args, "--addr", addrs)...)
+	cmd := exec.CommandContext(ctx, binary, append(args, "--addr", addrs)...)
 	cmd.Env, cmd.SysProcAttr = cleanEnv(), sysProcAttr()
 	var out, errs bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errs

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -33,7 +34,8 @@ type Options struct {
 	Env         []string // additional environment variables, NAME=value
 	NoHeartbeat bool     // no heartbeat port
 	NoWait      bool     // return when the process is started, without waiting until it is ready
-	// UnsafeCommands is for a load that keeps storing on unmodified engines while it clears them.
+	// UnsafeCommands is for a load that keeps storing on unmodified engines while it clears them. The previous
+	// release lacks the flag, and behaves the same without it.
 	UnsafeCommands bool
 
 	host      string // default 127.0.0.1
@@ -164,7 +166,7 @@ func (r *Replica) CommandLine() []string {
 	}
 	args = append(args, "--host", r.Host, "--port", strconv.Itoa(r.Ports.REST), "--peer-addr", r.PeerAddr(),
 		"--data-dir", r.DataDir)
-	if r.opts.UnsafeCommands {
+	if r.opts.UnsafeCommands && exec.Command(r.opts.Binary, "serve", "--unsafe-commands", "--help").Run() == nil {
 		args = append(args, "--unsafe-commands")
 	}
 	return append(args, r.opts.Args...)

@@ -90,7 +90,8 @@ func TestReleased_Flags(t *testing.T) {
 }
 
 // removedSchemas matches the differences from the previous release that the changelog announces.
-var removedSchemas = regexp.MustCompile(`/properties/(pins_stale|sightings|confirmed) is gone$`)
+var removedSchemas = regexp.MustCompile(`/properties/(pins_stale|sightings|confirmed) is gone$|` +
+	`/storage/scan/.*/step/enum no longer has (witnesses|sightings)$`)
 
 // TestReleased_REST checks that every released route, parameter and field still exists, with the same type.
 func TestReleased_REST(t *testing.T) {
