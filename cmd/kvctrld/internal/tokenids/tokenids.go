@@ -234,7 +234,8 @@ func stripIndexColumn(text string) (string, error) {
 	if len(lines) < 2 {
 		return text, nil
 	}
-	isPandas := pandasHeader.MatchString(lines[0])
+	isPandas := pandasHeader.MatchString(lines[0]) &&
+		isRowNumbers(strings.FieldsFunc(strings.TrimPrefix(lines[0], `""`), isSeparator))
 	if isPandas {
 		lines = lines[1:]
 	}

@@ -207,3 +207,10 @@ func TestParse_NeverSplitsANumberAtItsThousandsSeparator(t *testing.T) {
 		wantTokens(t, text, text, want)
 	}
 }
+
+func TestParse_IndentedListThatStartsWithZeroIsNoTable(t *testing.T) {
+	const text = "\t0, 5, 6,\n\t7, 8, 9"
+	if got, err := stripIndexColumn(text); got != text || err != nil {
+		t.Errorf("got %q and %v, want the text unchanged", got, err)
+	}
+}
