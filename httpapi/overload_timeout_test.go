@@ -244,12 +244,31 @@ func TestOverload_RefusalsDoNotSustainThemselves(t *testing.T) {
 		const path, fits = "/pin?timeout=1s", 16
 		f.addEngine("a", 50*time.Millisecond)
 		defer f.floodFor(t, r)()
-		for range 20 {
+		for range 3 { // Each idle period doubles the window.
 			time.Sleep(900 * time.Millisecond)
 			postConcurrently(r, fits, path, pinBody("a", "", 1))
 		}
 		time.Sleep(900 * time.Millisecond)
 		wantAllSucceed(t, fits, postConcurrently(r, fits, path, pinBody("a", "", 1)))
+	})
+}
+
+// A leaderless replica ends its commands as slowly as they time out, which is not the pace of the next leader.
+func TestOverload_ElectionRefusesNothing(t *testing.T) {
+	runInVirtualTime(t, "through a follower", func(t *testing.T) {
+		c := newFakeCluster(t, 2)
+		pins := func(d time.Duration) func() streamResult {
+			return stream(c.rigs[1], "/pin?timeout=1s", pinBody("a", "", 1), 4*time.Millisecond, d)
+		}
+		c.leader.Store(noLeader)
+		during := pins(2500 * time.Millisecond)
+		c.leader.Store(0)
+		if got := pins(time.Second)(); got.succeeded != got.sent {
+			t.Errorf("after the election: got %+v, want only successes", got)
+		}
+		if got := during(); got.refused > 0 {
+			t.Errorf("during the election: got %+v, want no refusals", got)
+		}
 	})
 }
 

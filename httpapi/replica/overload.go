@@ -90,7 +90,12 @@ func (s *Server) awaitTurn(r *http.Request, rt Route, command admission.Command,
 	}
 	hasRoom := rt.load.backlog.Enter()
 	wasPassedOn := false
-	reserved.add(func() { rt.load.backlog.Leave(wasPassedOn) })
+	reserved.add(func() {
+		rt.load.backlog.Leave(wasPassedOn)
+		if _, hasLeader := s.opts.Node.Leader(); !hasLeader {
+			rt.load.backlog.ForgetPace()
+		}
+	})
 	if !hasRoom {
 		return s.refuse(rt, fmt.Errorf("%d other commands of this kind are waiting", admission.MaxBacklog))
 	}

@@ -71,6 +71,13 @@ func (b *Backlog) Leave(wasPassedOn bool) {
 	}
 }
 
+// ForgetPace discards the measured pace, which says nothing about the next leader.
+func (b *Backlog) ForgetPace() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.interval, b.sampleBegan = 0, time.Time{}
+}
+
 func (b *Backlog) sample(now time.Time) {
 	b.accepted++
 	if !b.sampleBegan.IsZero() {

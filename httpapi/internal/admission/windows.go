@@ -11,6 +11,8 @@ const (
 	minWindow = 2
 	// windowGrowth is what each completed command adds to a window. Faster growth would let more commands expire.
 	windowGrowth = 1.0 / 16
+	// idleTime is how long a queue must have been empty to show that its window is too small. A flood leaves no such gap.
+	idleTime = 100 * time.Millisecond
 	// retryAfter is the Retry-After of a refusal. A client that honors it finds an idle queue without a limit.
 	retryAfter = time.Second
 )
@@ -35,8 +37,8 @@ const (
 
 // Windows limits how many commands of each queue a replica has in flight, like a congestion window in TCP. A queue has
 // no limit until its commands keep expiring, or one is Late. Each expiry sets the window to half of the commands that
-// completed during that wait, and each completion widens it a little. The zero value is ready, and safe for concurrent
-// use.
+// completed during that wait. Each completion widens it a little, and an idle period doubles it. The zero value is
+// ready, and safe for concurrent use.
 type Windows struct {
 	mu      sync.Mutex
 	byQueue map[uint64]*window
@@ -50,14 +52,17 @@ type window struct {
 	inFlight  int
 	detached  []*Ticket // those in flight whose requests have ended, oldest first
 	completed int       // in total
+	lastLeft  time.Time // when a command last ended
 	congestion
 }
 
 // congestion describes a period in which a queue's commands expire or are refused. It is zero outside of one.
 type congestion struct {
 	began, lastMiss time.Time
-	// maxTimeout is the longest timeout that has proved too short. Commands with a longer one are exempt.
-	maxTimeout time.Duration
+	// maxTimeout is the longest timeout that has lately proved too short, most recently at maxTimeoutMissed. Commands
+	// with a longer one are exempt.
+	maxTimeout       time.Duration
+	maxTimeoutMissed time.Time
 	// size is 0 until the congestion has proved to be more than a burst or a stall.
 	size float64
 	// hasRefused is true if the latest command that arrived was refused.
@@ -93,6 +98,9 @@ func (ws *Windows) Enter(c Command, timeout time.Duration) (_ *Ticket, hasRoom b
 		ws.byQueue[c.queue] = w
 	}
 	w.update(now)
+	if w.inFlight == 0 && now.Sub(w.lastLeft) >= idleTime {
+		w.size *= 2
+	}
 	if w.size > 0 && timeout <= w.maxTimeout && w.inFlight >= int(w.size) {
 		w.lastMiss = now
 		w.hasRefused = true
@@ -149,6 +157,7 @@ func (w *window) expireCongestion(now time.Time) {
 func (w *window) leave(t *Ticket, outcome Outcome, now time.Time) {
 	w.expireCongestion(now)
 	w.inFlight--
+	w.lastLeft = now
 	switch {
 	case outcome == Completed:
 		w.completed++
@@ -181,7 +190,9 @@ func (w *window) recordExpiry(t *Ticket, outcome Outcome, now time.Time) {
 
 func (w *window) recordMiss(t *Ticket, now time.Time) {
 	w.lastMiss = now
-	w.maxTimeout = max(w.maxTimeout, t.timeout)
+	if t.timeout >= w.maxTimeout || now.Sub(w.maxTimeoutMissed) >= w.maxTimeout {
+		w.maxTimeout, w.maxTimeoutMissed = t.timeout, now
+	}
 }
 
 // FollowsRejection reports whether the queue's previous command was refused. It is false for a nil ticket.
