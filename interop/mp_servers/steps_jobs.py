@@ -10,7 +10,7 @@ import json
 import time
 from typing import Any
 
-from mp_servers.fixture_jobs import PROMPT_BYTES, TIMEOUT_SECONDS, JobsFixture, Server, l1_status
+from mp_servers.fixture_jobs import TIMEOUT_SECONDS, JobsFixture, Server, l1_status
 from processes import wait_until
 from script import Script
 
