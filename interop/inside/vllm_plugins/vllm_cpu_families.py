@@ -106,11 +106,11 @@ def gated_delta_rule(layer: Any, inputs: Tensor, decays: Tensor, rates: Tensor, 
     """Updates the recurrent state in place with each token of one request, and returns the tokens' outputs."""
     def per_head(part: Tensor) -> Tensor:
         """Normalizes the queries or keys, and repeats them so that each value head has a column vector."""
-        unit = functional.normalize(part.reshape(len(part), layer.num_k_heads, -1), dim=-1)
+        unit = functional.normalize(part.reshape(len(part), -1, layer.head_k_dim), dim=-1)
         return unit.repeat_interleave(layer.num_v_heads // layer.num_k_heads, 1).unsqueeze(-1)
 
-    queries, keys, values = inputs.split([layer.key_dim, layer.key_dim, layer.value_dim], -1)
-    values = values.reshape(len(values), layer.num_v_heads, -1, 1)
+    queries, keys, values = inputs.split([size // layer.tp_size for size in (layer.key_dim, layer.key_dim, layer.value_dim)], -1)
+    values = values.reshape(len(values), -1, layer.head_v_dim, 1)
     outputs = []
     steps = zip(per_head(queries), per_head(keys), values, decays[..., None, None], rates[..., None, None])
     for query, key, value, decay, rate in steps:
