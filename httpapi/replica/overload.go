@@ -27,6 +27,8 @@ const (
 	maxLagToRefuse = time.Second
 	// minTurnWait is how long a command with a shorter timeout may wait in awaitTurn, so that a burst passes.
 	minTurnWait = time.Second
+	// maxPredictedWait is the longest timeout that checkBacklog applies to. A brief sample says little about more.
+	maxPredictedWait = 5 * time.Second
 	// maxSlots limits the commands of a route that are on their way to the log; see awaitSlot. Further ones would time
 	// out on that way, and hold up the cache events there.
 	maxSlots = 256
@@ -124,7 +126,7 @@ var errBacklogTooLong = errors.New("the other commands of this kind would keep i
 // checkBacklog refuses a command with a timeout that awaitTurn would probably refuse after its wait. Otherwise, a flood
 // would pile up for a whole timeout, and its thousands of connections would delay Raft's heartbeats.
 func (rt Route) checkBacklog(timeout time.Duration) error {
-	if rt.QueueTimeout > 0 && timeout > 0 &&
+	if rt.QueueTimeout > 0 && timeout > 0 && timeout <= maxPredictedWait &&
 		rt.load.backlog.Wait(int(rt.load.queuedBodies.Load())) > max(timeout, minTurnWait) {
 		return errBacklogTooLong
 	}

@@ -13,7 +13,8 @@ const (
 	burstTime = time.Second
 
 	// The pace of a backlog is measured only above minBacklog, where it is that of the cluster and not of the clients.
-	// A sample covers at least sampleTime and sampleCommands, because commands are accepted in batches.
+	// A sample covers at least sampleTime and sampleCommands, because commands are accepted in batches. A gap of
+	// sampleTime is a stall, and starts a new sample.
 	minBacklog     = 128
 	sampleTime     = 250 * time.Millisecond
 	sampleCommands = 16
@@ -28,9 +29,10 @@ type Backlog struct {
 	fullSince time.Time
 
 	// interval is the time between two commands that the leader accepts, from the latest sample, or 0.
-	interval    time.Duration
-	sampleBegan time.Time // with an accepted command, so that it omits a stall that has caused the backlog
-	accepted    int       // since then
+	interval     time.Duration
+	sampleBegan  time.Time // with an accepted command, so that it omits a stall that has caused the backlog
+	accepted     int       // since then
+	lastAccepted time.Time
 }
 
 // Enter counts a command until Leave is called, and reports whether the backlog has room for it.
@@ -79,8 +81,10 @@ func (b *Backlog) ForgetPace() {
 }
 
 func (b *Backlog) sample(now time.Time) {
+	hasStalled := now.Sub(b.lastAccepted) >= sampleTime
+	b.lastAccepted = now
 	b.accepted++
-	if !b.sampleBegan.IsZero() {
+	if !b.sampleBegan.IsZero() && !hasStalled {
 		elapsed := now.Sub(b.sampleBegan)
 		if elapsed < sampleTime || b.accepted < sampleCommands {
 			return
