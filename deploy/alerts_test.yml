@@ -269,7 +269,7 @@ tests:
       - *leader
       - {series: 'kvctrl_raft_leading{instance="a"}', values: 1x30}
       - {series: 'kvctrl_raft_leading{instance="b"}', values: 0x10 1x20}
-      - {series: 'kvctrl_raft_replicas{instance="a"}', values: 1x30}
+      - {series: 'kvctrl_raft_voters{instance="a"}', values: 1x30}
     promql_expr_test:
       - {eval_time: 9m, expr: *firing}
       - eval_time: 20m
@@ -285,7 +285,7 @@ tests:
       - {series: 'kvctrl_raft_commit_seconds_bucket{instance="a", le="0.25"}', values: 0+90x30}
       - {series: 'kvctrl_raft_commit_seconds_bucket{instance="a", le="1"}', values: 0+100x30}
       - {series: 'kvctrl_raft_commit_seconds_bucket{instance="a", le="+Inf"}', values: 0+100x30}
-      - {series: 'kvctrl_certificate_end_seconds{instance="a", port="peer"}', values: 518400x30}
+      - {series: 'kvctrl_problems{instance="a", code="certificate_expires", severity="problem"}', values: 0x17 1x12}
     promql_expr_test:
       - eval_time: 20m
         expr: *firing

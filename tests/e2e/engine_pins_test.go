@@ -76,7 +76,7 @@ func TestPins_EndWithThePlugin(t *testing.T) {
 	}
 
 	for _, command := range []string{"instances", "workers"} {
-		wantCLI(t, addr, 0, []string{"PLUGIN", " outdated "}, command)
+		wantCLI(t, addr, 0, []string{"PLUGIN", " outdated"}, command)
 	}
 	metrics := text(t, followers[0], "/metrics")
 	for _, want := range []string{`{instance_id="older"} 1`, `{instance_id="unmodified"} 0`} {

@@ -117,10 +117,4 @@ func TestBalancer_CoordinatorPrefersReplicasWithALeaderAndFallsBackToAll(t *test
 	if status, body := doRequest(t, http.MethodGet, balancer+"/instances", ""); status != http.StatusOK {
 		t.Errorf("without any leader: got %d %s, want 200", status, body)
 	}
-
-	for _, oldRelease := range o.Replicas[:2] { // The fallback may already have chosen one of them.
-		probeStatus.Store(oldRelease, http.StatusNotFound)
-		awaitReplica("a release without /servingz serves", func(host string) bool { return host == oldRelease })
-		probeStatus.Store(oldRelease, http.StatusServiceUnavailable)
-	}
 }

@@ -37,7 +37,7 @@ func TestSeedCurlLines(t *testing.T) {
 	c.awaitLevel(registry.NewestLevel)
 	r := c.Leader()
 	w, err := simworker.New(simworker.Options{Instance: "lmcache_instance_1", Pull: r.PullAddr(), Reply: r.ReplyAddr(),
-		Plugin: pluginwire.ReleasesPins})
+		Plugin: pluginwire.Current})
 	if err != nil {
 		t.Fatal(err)
 	}
