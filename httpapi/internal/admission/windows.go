@@ -12,7 +12,7 @@ const (
 	// windowGrowth is what each completed command adds to a window. Faster growth would let more commands expire.
 	windowGrowth = 1.0 / 16
 	// idleTime is how long a queue must have been empty to show that its window is too small. A flood has no such gap.
-	idleTime = 100 * time.Millisecond
+	idleTime = 250 * time.Millisecond
 	// retryAfter is the Retry-After of a refusal. A client that honors it finds an idle queue without a limit.
 	retryAfter = time.Second
 )
