@@ -21,6 +21,7 @@ TEXT = """
 One client for each of {engines} mock engines measures the usual rate of pins, with prompts of {shortest:,} to {longest:,} tokens. A router then
 sends a multiple of that rate through both followers for {duration}, without waiting, and 50 lookups per second. It gives up after 30 s,
 which is also the latency of a failed lookup. Percentages refer to each run's usual rate, and each line is from one run.
+The usual rate varies widely between runs, so it does not compare the controllers.
 LMCache's controller queues no commands: it fails a pin while its engine has another.{notes}
 
 | Load | Controller | `?timeout=` | {labels} |
