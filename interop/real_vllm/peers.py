@@ -36,10 +36,10 @@ from real_vllm.sharing_moves import TEST_PLUGINS
 from real_vllm.variants import PLAIN, tenant
 
 # Each step can run alone.
-OWN_STEPS = ("example", "reads", "scopes", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
+OWN_STEPS = ("reads", "scopes", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
              "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "mla",
              "data_parallel", "new_weights")
-STEPS = (*peers_faults.STEPS, *OWN_STEPS)
+STEPS = ("example", *peers_faults.STEPS, *OWN_STEPS)
 COMPUTE_SECONDS = 12  # what a request may take on a busy machine, apart from its wait for a read
 
 
@@ -55,22 +55,20 @@ class PeersTest:
         return PeersFixture(self._launcher, self._outputs)
 
     def run(self, steps: Collection[str]) -> None:
+        if "example" in steps:  # It comes first, because it ends every process, including the launcher's fork server.
+            print("  example", flush=True)
+            peers_example.check(self._launcher, OutputChecker(self._seed))
         if faults := [step for step in peers_faults.STEPS if step in steps]:
             peers_faults.FaultsTest(self._launcher, self._seed).run(faults)
         selected = [step for step in OWN_STEPS if step in steps]
         for step in selected:
             print(f"  {step}", flush=True)
             getattr(self, step)()
-            if step != "example":
-                self._fixture.check_logs("degraded mode", "Double free", "a read from peers has failed", "cannot read from peers")
-        if set(selected) - {"example"}:
+            self._fixture.check_logs("degraded mode", "Double free", "a read from peers has failed", "cannot read from peers")
+        if selected:
             for engine in self._fixture.a, self._fixture.b:
                 self._fixture.check_capacity(self._outputs, engine)
         print(f"  {self._outputs.summary()}", flush=True)
-
-    def example(self) -> None:
-        """Runs LMCache's example. It has its own OutputChecker, so it does not change the prompts of later steps."""
-        peers_example.check(self._launcher, OutputChecker(self._seed))
 
     def reads(self) -> None:
         """Conversations alternate between the engines, and each turn reads only what its engine lacks."""
