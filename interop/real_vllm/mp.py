@@ -42,7 +42,8 @@ class MPTest:
         print(f"  {self._outputs.summary()}", flush=True)
 
     def show_that_repair_is_needed(self) -> None:
-        with self._unmodified():
+        # Unless the plugin also forgets the load, the next step would wait for it before it reused the freed blocks.
+        with self._unmodified(), self._fixture.probes[NODES[0]].enabled("without-submit_retrieve_request"):
             must_fail(self.abort_during_load, "without the plugin's repair", "still has its blocks")
             with suppress(ServerError, OSError):
                 self._outputs.cold(A, "unrelated", SUFFIX)  # Its steps deliver the second report.
