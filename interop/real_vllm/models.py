@@ -190,7 +190,13 @@ class ModelsTest:
         fixture.command(moved, "move", f"{source.name}/{CPU}", destination.name, *SLOW)
         fixture.wait_lookup(moved, {destination: CPU})
         self._check_load(destination, moved, HIT)
-        verify(fixture.cluster.cli, source, destination).expect(MOVED, MOVED)
+        # In a model of two layers, one logit that bfloat16 rounds the other way changes the output half as much as a wrong cache.
+        # vLLM's own cache does that too, to about one prompt in a hundred. kvctrld verify then asks to be run again.
+        for _ in range(3 if tolerance == BFLOAT16_TOLERANCE else 1):
+            verification = verify(fixture.cluster.cli, source, destination)
+            if not verification.mentions("but only for a few of"):
+                break
+        verification.expect(MOVED, MOVED)
         fixture.check_logs("degraded mode", "Double free")
         for engine in source, destination:
             fixture.stop_engine(engine)

@@ -54,6 +54,9 @@ class Verification:
             raise CheckFailed(f"kvctrld verify exited with {result.returncode}: {result.stdout}{result.stderr}")
         return Verification(engines, seconds)
 
+    def mentions(self, text: str) -> bool:
+        return any(text in check["detail"] for engine in self.engines for check in engine["checks"])
+
     def expect(self, *wanted: str, advice: str = "", details: tuple[str, ...] = (), quiet: bool = False) -> None:
         """Checks the results of all engines.
 
@@ -66,7 +69,7 @@ class Verification:
             performed = [check for check in engine["checks"] if check["result"] != "skipped"]
             got.append(", ".join(f"{check['name']} {check['result']}" for check in performed))
             checks += engine["checks"]
-        has_details = all(any(text in check["detail"] for check in checks) for text in details)
+        has_details = all(map(self.mentions, details))
         has_advice = any(advice in check.get("advice", "") for check in checks)
         if got != list(wanted) or not has_details or not has_advice:
             raise CheckFailed(f"got {json.dumps(self.engines, indent=1)}, "
