@@ -9,7 +9,6 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -305,22 +304,6 @@ func TestForward_LeaderTimesOutFirst(t *testing.T) {
 	})
 }
 
-// TestForward_StoppingLeader tests that commands wait for the next leader, whether a client sends them to the stopping
-// leader or to a follower.
-func TestForward_StoppingLeader(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newFakeCluster(t, 2)
-		testutil.Must(t, c.rigs[0].s.StopActing(t.Context(), time.Second, time.Second))
-		c.setLeaderAfter(500*time.Millisecond, 1)
-		var clients sync.WaitGroup
-		for _, r := range c.rigs {
-			clients.Go(func() { wantResponse(t, r.post("/clear", clearWithoutID), 200) })
-		}
-		clients.Wait()
-		wantEqual(t, "executed commands", len(c.attempts()), 2)
-	})
-}
-
 // TestForward_ClosedLeader tests that a write waits for the next leader if the current one has closed its server.
 func TestForward_ClosedLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -458,45 +441,6 @@ func TestForward_ErrorStatesOnlyWhatHappened(t *testing.T) {
 		mustDecode(t, c.rigs[1].post("/clear", clearE1), 503, &p)
 		wantContains(t, "detail", p.Detail, "it reached no leader within 5s")
 		wantContains(t, "detail", p.Detail, "this replica is not the leader): try again")
-	})
-}
-
-func TestStopActing_WaitsForAsynchronousCommands(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
-		r.exec.stats.Open = 1
-		start := time.Now()
-		if err := r.s.StopActing(t.Context(), time.Second, time.Second); !errors.Is(err, replica.ErrActing) {
-			t.Errorf("got error %v, want %v", err, replica.ErrActing)
-		}
-		wantElapsed(t, start, 2*time.Second, 0)
-	})
-}
-
-// TestStopActing_HungCommand tests that StopActing gives up on a hung command, and that other commands succeed while it
-// waits.
-func TestStopActing_HungCommand(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
-		release := make(chan struct{})
-		r.exec.do = func(_ context.Context, cmd executor.Command) (registry.Event, error) {
-			if cmd.EventID == "e1" {
-				<-release
-			}
-			return registry.Event{ID: cmd.EventID}, nil
-		}
-		var client sync.WaitGroup
-		client.Go(func() { r.post("/clear", clearE1) })
-		synctest.Wait()
-
-		time.AfterFunc(time.Second, func() { wantResponse(t, r.post("/clear", clearWithoutID), 200) })
-		start := time.Now()
-		if err := r.s.StopActing(t.Context(), 2*time.Second, 100*time.Millisecond); !errors.Is(err, replica.ErrActing) {
-			t.Errorf("got error %v, want %v", err, replica.ErrActing)
-		}
-		wantElapsed(t, start, 2100*time.Millisecond, 0)
-		close(release)
-		client.Wait()
 	})
 }
 

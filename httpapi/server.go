@@ -161,8 +161,7 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	base := replica.Options{REST: o.base(), Node: o.Node, State: o.State, Access: o.Access, Pace: o.Pace,
-		Planes: o.Planes, Metrics: o.Metrics, Profiler: o.Profiler,
-		Busy: func() int { return o.Executor.Stats().Open }}
+		Planes: o.Planes, Metrics: o.Metrics, Profiler: o.Profiler}
 	s := &Server{Server: replica.New(base), opts: o, diagnosing: make(chan struct{}, maxDiagnoses)}
 	s.misses.Finder = o.Finder
 	s.registerMetrics()

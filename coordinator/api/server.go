@@ -17,8 +17,7 @@ import (
 )
 
 // Server is the HTTP server of the coordinator plane. New creates the server, Open starts listening, Serve handles
-// requests until its context ends, and Close stops the server. For a graceful shutdown, call StopReady and StopActing
-// before Close.
+// requests until its context ends, and Close stops the server. For a graceful shutdown, call StopReady first.
 type Server struct {
 	*replica.Server
 	opts Options
@@ -62,7 +61,6 @@ func New(o Options) (*Server, error) {
 	}
 	reviews := &reviewCache{opts: &o}
 	if o.Commander != nil {
-		replicaOpts.Busy = o.Commander.InFlightOperations
 		replicaOpts.Event = o.operationResponder(reviews)
 	}
 	cores := min(runtime.NumCPU(), runtime.GOMAXPROCS(0))

@@ -88,8 +88,7 @@ func (call *mutationCall) submit() (*bufferedResponse, error) {
 // verdict is rest.Final, the response or the error is the result for the client.
 func (call *mutationCall) attempt(ctx context.Context) (*bufferedResponse, rest.Verdict, error) {
 	s := call.server
-	if s.opts.Node.IsLeader() && s.mutations.Enter() {
-		defer s.mutations.Leave()
+	if s.opts.Node.IsLeader() {
 		response, err := s.executeLocally(ctx, call.mutation)
 		if err == nil || errors.Is(err, errFollow) {
 			return response, rest.Final, err

@@ -187,7 +187,7 @@ func (l *balancerLoad) pin(w *simworker.Worker) string {
 	var failure struct{ Code string }
 	switch {
 	case json.Unmarshal([]byte(response), &failure) == nil && failure.Code != "":
-		l.t.Log(response)
+		l.t.Log(time.Now().UTC().Format(time.StampMilli), response)
 		return failure.Code
 	case strings.Contains(response, `"num_tokens":256`):
 		return "ok"

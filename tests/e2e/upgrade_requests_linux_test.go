@@ -13,18 +13,24 @@ import (
 
 // These tests stand where users do: behind the load balancer, with clients that never retry.
 
-// rollForwardAndBack upgrades a cluster of the previous release, and rolls it back. It calls settle after each restart.
-// The leader hands over before it is stopped, because only a transfer waits for slow commands on a busy cluster.
-func rollForwardAndBack(t *testing.T, c *Cluster, settle func()) {
-	for _, binary := range []string{Binary(t), Released(t, previousRelease)} {
-		for _, r := range c.LeaderLast() {
-			if r == c.Leader() {
-				c.mustPost(r, http.StatusOK, "/admin/transfer", struct{}{})
-				c.Await()
-			}
-			c.restartWith(r, binary, nil)
-			settle()
+// rollForward upgrades a cluster of the previous release, and calls settle after each restart. As the manual says, the
+// leader hands over first, because 0.15 interrupts slow commands when it stops.
+func rollForward(t *testing.T, c *Cluster, settle func()) {
+	for _, r := range c.LeaderLast() {
+		if r == c.Leader() {
+			c.mustPost(r, http.StatusOK, "/admin/transfer", struct{}{})
+			c.Await()
 		}
+		c.restartWith(r, Binary(t), nil)
+		settle()
+	}
+}
+
+// rollBack restarts each replica with the previous release, and calls settle after each restart.
+func rollBack(t *testing.T, c *Cluster, settle func()) {
+	for _, r := range c.LeaderLast() {
+		c.restartWith(r, Released(t, previousRelease), nil)
+		settle()
 	}
 }
 
@@ -67,19 +73,37 @@ func TestUpgrade_ControllerBehindTheBalancer(t *testing.T) {
 	load.awaitCommands()
 	defer repeatQuery(t, lb.URL("/lookup"), `{"tokens":[1,2,3]}`)()
 
-	rollForwardAndBack(t, c, func() {
+	settle := func() {
 		awaitReplicas()
 		load.awaitCommands()
-	})
+	}
+	rollForward(t, c, settle)
+	upgrade := load.takeResults()
+	rollBack(t, c, settle)
 	stop()
-	t.Logf("commands: %v", load.commands)
-	for code, n := range load.commands {
-		// A command can meet a connection that the replica is closing. The load balancer repeats only lookups.
-		wasInTransit := code == "replica_lost" && n <= balancerEngines
-		if code != "ok" && !wasInTransit {
-			t.Errorf("%d commands have failed with %s", n, code)
+	rollback := load.takeResults()
+	t.Logf("commands: %v in the upgrade, %v in the rollback", upgrade, rollback)
+
+	// 0.15 closes its port before the load balancer notices, so a command in transit can lose its connection.
+	if upgrade["replica_lost"] <= balancerEngines {
+		delete(upgrade, "replica_lost")
+	}
+	for name, results := range map[string]map[string]int{"upgrade": upgrade, "rollback": rollback} {
+		for code, n := range results {
+			if code != "ok" {
+				t.Errorf("%d commands have failed with %s during the %s", n, code, name)
+			}
 		}
 	}
+}
+
+// takeResults returns the number of commands that have ended with each code since the last call.
+func (l *balancerLoad) takeResults() map[string]int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	results := l.commands
+	l.commands = map[string]int{}
+	return results
 }
 
 // Agents of both releases keep reporting, with and without the load balancer.
@@ -112,7 +136,8 @@ func TestUpgrade_CoordinatorBehindTheBalancer(t *testing.T) {
 			n.wantEveryEvent(t, c.Leader())
 		}
 	}
-	rollForwardAndBack(t, c, awaitEvents)
+	rollForward(t, c, awaitEvents)
+	rollBack(t, c, awaitEvents)
 	stop()
 	traffic.Wait()
 	awaitEvents()

@@ -35,14 +35,6 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// MaxShutdownTime is the longest time that a graceful shutdown takes.
-const MaxShutdownTime = commandDrainTimeout + commandHoldTime + transferTimeout +
-	rest.DefaultDrainTimeout + rest.ShutdownGracePeriod + nodeCloseTimeout
-
-// nodeCloseTimeout limits the last step of a graceful shutdown, which closes the Raft node after the leadership
-// transfer and after the servers have stopped.
-const nodeCloseTimeout = 15 * time.Second
-
 // process holds the components of one replica. It always runs both planes, because it replicates the state of both and
 // may become the leader of replicas that serve either. The configuration selects the planes whose ports it opens.
 type process struct {
@@ -210,7 +202,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		endServers()
 		return errors.Join(fatalErr, servers.Wait(), err)
 	}
-	transferLeadership(p.node, p.rest, log)
+	p.withdraw()
 	endServers()
 	if err = errors.Join(fatalErr, servers.Wait(), stop()); err == nil {
 		log.Info("stopped")
@@ -299,47 +291,6 @@ func (c Config) URLOf(addr, fallbackHost string) string {
 		host = fallbackHost
 	}
 	return scheme + "://" + net.JoinHostPort(host, port)
-}
-
-// Time limits for a leader's shutdown, up to the leadership transfer. The leader serves requests as usual during that
-// time.
-const (
-	// commandDrainTimeout limits the wait for running commands, which a transfer would interrupt. An unresponsive
-	// worker delays the shutdown by at most this time.
-	commandDrainTimeout = 2 * time.Second
-	// commandHoldTime limits a second wait for running commands, during which the leader holds new commands for the
-	// next leader.
-	commandHoldTime = 100 * time.Millisecond
-	// transferTimeout limits the transfer itself, which usually takes milliseconds.
-	transferTimeout = 3 * time.Second
-)
-
-// transferLeadership marks this replica as not ready. On the leader, it then waits for running commands and transfers
-// leadership, so that the shutdown leaves the cluster leaderless only briefly.
-func transferLeadership(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
-	for _, a := range rest {
-		a.StopReady()
-	}
-	other := func(n cluster.NodeStatus) bool { return n.Voter && n.NodeID != node.NodeID() }
-	if !node.IsLeader() || !slices.ContainsFunc(node.Status().Nodes, other) {
-		return
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), commandDrainTimeout+commandHoldTime+transferTimeout)
-	defer cancel()
-	var acting errgroup.Group
-	for _, a := range rest {
-		acting.Go(func() error { return a.StopActing(ctx, commandDrainTimeout, commandHoldTime) })
-	}
-	if err := acting.Wait(); err != nil {
-		log.Warn("transferring leadership while cache commands are still running; the commands will be interrupted",
-			"error", err)
-	}
-	began := time.Now()
-	if err := node.Transfer(ctx, ""); err != nil {
-		log.Warn("leadership transfer failed", "error", err)
-		return
-	}
-	log.Info("leadership transferred", "took", time.Since(began).Round(time.Millisecond))
 }
 
 // CannotListen reports whether err is a failure to bind an address, for example because the port is in use.

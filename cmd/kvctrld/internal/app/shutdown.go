@@ -1,0 +1,51 @@
+package app
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// MaxShutdownTime is the longest time that a graceful shutdown takes.
+const MaxShutdownTime = max(transferTimeout, lameDuckTime) + rest.DefaultDrainTimeout + rest.ShutdownGracePeriod +
+	nodeCloseTimeout
+
+const (
+	// transferTimeout limits the leadership transfer, which gives running commands half of this time to finish.
+	transferTimeout = 6 * time.Second
+	// lameDuckTime is how long a replica keeps serving after its probes begin to fail. HAProxy checks every 0.5 s, and
+	// cannot repeat a command whose connection closes.
+	lameDuckTime = time.Second
+	// nodeCloseTimeout limits the last step, which closes the Raft node after the servers have stopped.
+	nodeCloseTimeout = 15 * time.Second
+)
+
+// withdraw moves leadership and new requests to the other replicas. This replica serves as usual in the meantime.
+func (p *process) withdraw() {
+	for _, server := range p.rest {
+		server.StopReady()
+	}
+	isOtherVoter := func(n cluster.NodeStatus) bool { return n.Voter && n.NodeID != p.node.NodeID() }
+	if !slices.ContainsFunc(p.node.Status().Nodes, isOtherVoter) {
+		return
+	}
+	noticed := time.After(lameDuckTime)
+	if p.node.IsLeader() {
+		p.transferLeadership()
+	}
+	<-noticed
+}
+
+func (p *process) transferLeadership() {
+	ctx, cancel := context.WithTimeout(context.Background(), transferTimeout)
+	defer cancel()
+	began := time.Now()
+	if err := p.node.Transfer(ctx, ""); err != nil {
+		p.log.Warn("leadership transfer failed", "error", err)
+		return
+	}
+	p.log.Info("leadership transferred", "took", time.Since(began).Round(time.Millisecond))
+}
