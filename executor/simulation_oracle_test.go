@@ -488,7 +488,7 @@ func (o *oracle) checkStatus(i int) {
 	}
 }
 
-// checkHungEnginesAreNamed checks that a status names the engine for which an earlier command has waited in vain, if
+// checkHungEnginesAreNamed checks that a status names the engine on which an earlier command has timed out, if
 // that engine has hung ever since.
 func (o *oracle) checkHungEnginesAreNamed(now statusSample, c *simCommand) {
 	source, dest := o.fleet.engines[c.Source.Instance], o.fleet.engines[c.Dest.Instance]

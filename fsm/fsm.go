@@ -27,7 +27,7 @@ type Options struct {
 	Registry registry.Options // if Memory is nil, large tables are outside of Go's heap
 	Planes   []Plane          // in ascending order of their numbers
 	Logger   hclog.Logger     // nil: silent
-	// OnFatal is called once, with a *RejectedError, when the FSM has stopped for good.
+	// OnFatal is called once, with a *RejectedError, when the FSM has stopped permanently.
 	// The process should report the error and exit. OnFatal runs on raft's FSM goroutine
 	// and must not wait for raft.
 	OnFatal func(error)

@@ -173,7 +173,7 @@ func (w *window) leave(t *Ticket, outcome Outcome, now time.Time) {
 	}
 }
 
-// recordExpiry notes that a command has waited in vain for its whole timeout. The limit starts with one that arrived
+// recordExpiry notes that a command has spent its whole timeout in the queue. The limit starts with one that arrived
 // when others were already expiring, which the commands of a burst do not. A member or a cluster that has completed
 // nothing meanwhile has stalled, and may well catch up, so the observation then starts again.
 func (w *window) recordExpiry(t *Ticket, outcome Outcome, now time.Time) {
