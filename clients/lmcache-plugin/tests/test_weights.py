@@ -43,6 +43,12 @@ DEFAULT_MULTIMODAL_CONFIG: dict[str, object] = {
 }
 
 
+def read_code(name: str, repository: str, revision: str | None) -> bytes:
+    """Only the module layers, which the others import, differs between commits. A new README does not change it."""
+    commit = (revision or HEADS[repository]).replace("new readme", "first")
+    return f"from .modeling import Model  # {commit}".encode() if name == "layers.py" else b"from .layers import Attention"
+
+
 def settings(cache_dtype: str = "auto", switch: str = "", cache: dict[str, object] | None = None, **changes: object) -> tuple[str, str]:
     """Returns the digests of an engine's basic and further settings. The changes apply to DEFAULT_MODEL_CONFIG."""
     config = cast(VllmConfig, SimpleNamespace(
@@ -52,7 +58,7 @@ def settings(cache_dtype: str = "auto", switch: str = "", cache: dict[str, objec
     ))
     switches = _settings.switches_of(cast(Model, SimpleNamespace(modules=lambda: [object(), SimpleNamespace(**{switch: True})])))
     repositories = SimpleNamespace(get_hf_file_to_dict=lambda *location: FILES.get(location),
-                                   try_get_local_file=lambda repository, name, revision: f"/hub/snapshots/{revision or HEADS[repository]}/{name}")
+                                   get_hf_file_bytes=read_code)
     with mock.patch.dict("sys.modules", {"vllm.transformers_utils.repo_utils": repositories}):
         return _settings.digest_basic(config, switches), _settings.digest_further(config, switches)
 
@@ -130,6 +136,7 @@ class IdentityTest(unittest.TestCase):
         self.assertEqual(further(["tokenization.Tokenizer", None], revision="new readme"), settings()[1])
         own = [further("modeling.Model", **changes) for changes in ({}, {"revision": "second"}, {"code_revision": "third"})]
         self.assertEqual(len(set(own)), len(own))
+        self.assertEqual(further("modeling.Model", revision="new readme"), own[0])
 
         def borrowed() -> set[str]:
             multimodal = SimpleNamespace(**DEFAULT_MULTIMODAL_CONFIG)

@@ -4,6 +4,7 @@ The basic settings are part of an engine's own keys, and the plugin of 0.15 comp
 """
 
 import glob
+import hashlib
 import importlib
 import os
 import re
@@ -18,6 +19,7 @@ from ._weights import digest
 # encodes every position, and above 32,768, it turns on Llama 4's temperature tuning.
 LONG_ROPE, TEMPERATURE_TUNING = "use_long_rope", "attn_temperature_tuning"
 PROCESSOR_FILES = "preprocessor_config.json", "video_preprocessor_config.json", "processor_config.json"
+RELATIVE_IMPORT = re.compile(rb"^\s*from\s+\.(\w+)\s+import", re.MULTILINE)  # Transformers fetches these modules too.
 FURTHER_OPTIONS = {
     "attention_config": ("indexer_kv_dtype", "use_non_causal"),
     "cache_config": ("kv_cache_dtype_skip_layers", "mamba_cache_dtype", "mamba_ssm_cache_dtype"),
@@ -55,7 +57,7 @@ def digest_further(config: VllmConfig, switches: set[str]) -> str:
     if callable(model.hf_overrides):  # The basic settings have only its name.
         settings["hf_overrides"] = model.hf_config.to_json_string()
     if model.trust_remote_code:
-        settings["code"] = _commits_of_code(model, [vars(model.hf_config), *map(settings.get, PROCESSOR_FILES)])
+        settings["code"] = _digest_code(model, [vars(model.hf_config), *map(settings.get, PROCESSOR_FILES)])
     patterns = "params.json", *(["*.py"] if model.trust_remote_code else [])  # With Mistral's format, vLLM ignores config.json.
     if files := _digests.examine(sorted(path for pattern in patterns for path in glob.glob(os.path.join(glob.escape(model.model), pattern)))):
         settings["files"] = _digests.of_files(files)
@@ -72,17 +74,23 @@ def _describe_layers(specs: Mapping[str, object]) -> dict[str, list[str]]:
     return {layer: [type(spec).__name__, *(str(getattr(spec, name, None)) for name in LAYER_FIELDS)] for layer, spec in specs.items()}
 
 
-def _commits_of_code(model: ModelConfig, configs: Iterable[object]) -> list[str]:
-    """Identifies the custom code that comes from the Hub. Its classes are named [REPOSITORY--]MODULE.CLASS."""
-    find = importlib.import_module("vllm.transformers_utils.repo_utils").try_get_local_file
+def _digest_code(model: ModelConfig, configs: Iterable[object]) -> list[str]:
+    """Covers custom code, which can come from the Hub. Its classes are named [REPOSITORY--]MODULE.CLASS."""
+    read = importlib.import_module("vllm.transformers_utils.repo_utils").get_hf_file_bytes
+    sources: dict[tuple[str, str], bytes] = {}
+
+    def add(repository: str, module: str) -> None:
+        if (repository, module) not in sources:
+            revision = model.code_revision or (model.revision if repository == model.model else None)
+            sources[repository, module] = source = read(f"{module}.py", repository, revision) or b""
+            for imported in RELATIVE_IMPORT.findall(source):
+                add(repository, imported.decode())
+
     classes = (name for config in configs if isinstance(config, dict) for name in (config.get("auto_map") or {}).values())
-    commits: set[str] = set()
     for name in (name for name in classes if isinstance(name, str)):  # A tokenizer has a list, and does not affect the chunks.
         repository, _, module = name.rpartition(".")[0].rpartition("--")
-        repository = repository or model.model
-        revision = model.code_revision or (model.revision if repository == model.model else None)
-        commits.update(re.findall(r"/snapshots/([^/]+)/", str(find(repository, f"{module}.py", revision))))
-    return sorted(commits)
+        add(repository or model.model, module)
+    return sorted(hashlib.sha256(source).hexdigest() for source in sources.values())
 
 
 def _media_settings(media: MediaConfig | None) -> object:
