@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import os
 import random
+import shutil
 from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 
 from real_vllm.client import call
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
@@ -21,6 +24,7 @@ from real_vllm.sharing_stores import StoresTest
 from real_vllm.sharing_weights import WeightsTest
 from real_vllm.variants import PLAIN, ModelLink, Variant, Variants, tagged, tenant
 
+HUB_ADAPTER = "test/adapter"
 STEPS = 60
 ACTIONS = {"request": 16, "move": 4, "clear": 1, "evict": 1, "reset": 1}  # with their weights
 
@@ -37,6 +41,7 @@ class SharingTest:
         self._rng = random.Random(seed)
         self._outputs = OutputChecker(seed)
         self._launcher = launcher
+        launcher.env["HF_HUB_CACHE"] = os.path.join(launcher.run_dir, "hub")
         self._link = ModelLink(os.path.join(launcher.run_dir, "model"), launcher.installation.truncated_model)
         flags = ["--served-model-name", SERVED_MODEL, *self._files.engine_flags()]
         # kvctrl must not refuse any move, so that the test sees whether the engines themselves do.
@@ -53,7 +58,7 @@ class SharingTest:
 
     def run(self) -> None:
         for scenario in (self.random_requests, self.forged_adapter_tag, self.adapter_with_new_path, self.adapter_with_new_weights,
-                         self.evicted_adapter_with_new_weights, self.move_between_other_adapters):
+                         self.evicted_adapter_with_new_weights, self.adapter_with_new_commit, self.move_between_other_adapters):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         self._fixture.check_logs("degraded mode", "Double free")
@@ -64,6 +69,7 @@ class SharingTest:
         self._without("adapter_tags", self._pair(PLAIN, sql), "wrong output")
         self._without("add_adapter", self.adapter_with_new_weights, "wrong output")
         self._without("assign", self.adapter_with_new_weights, "wrong output")
+        self._without("set_directory", self.adapter_with_new_commit, "wrong output")
         self._without("mask_of", self._pair(tenant("alice"), tenant("bob")), "cached tokens")
         self._without("mask_of", self._pair(tagged("x"), tagged("y")), "cached tokens")
         self._without("is_cacheable", self._pair(self._files.chat(1), self._files.chat(2)), "wrong output")
@@ -145,6 +151,27 @@ class SharingTest:
         for _ in range(2):
             self._request(self._b, self._trained)
 
+    def adapter_with_new_commit(self) -> None:
+        """An adapter from the Hub keeps its weights when it is evicted, and gets those of a new commit when it is loaded again."""
+        sql, chat = self._files.adapter("sql"), self._files.adapter("chat")
+        name = f"hub-{self._rng.getrandbits(32)}"  # The ranks remember the directory of an earlier run's adapter.
+        adapter = self._files.adapter(name, HUB_ADAPTER)
+        self._new_prompt(sql, chat)
+        self._publish("sql")
+        self._load_adapter(name, HUB_ADAPTER, in_place=False)
+        self._cold[adapter] = self._cold[sql]
+        self._request(self._b, adapter)
+
+        self._publish("chat")
+        sql.send(self._b, self._tokens, store=False)
+        self._request(self._b, adapter)
+
+        self._load_adapter(name, HUB_ADAPTER)
+        self._cold[adapter] = self._cold[chat]
+        self._in_memory[self._b].clear()
+        for _ in range(2):
+            self._request(self._b, adapter)
+
     def move_between_other_adapters(self) -> None:
         """Engine a loads the adapter after it has been retrained, and engine b only later."""
         self._begin_training()
@@ -169,8 +196,16 @@ class SharingTest:
         self._adapter_link.point_at(self._files.adapters[like])
         self._cold[self._trained] = self._cold[self._files.adapter(like)]
 
-    def _load_adapter(self, name: str, path: str, engine: Engine | None = None) -> None:
-        call(f"{(engine or self._b).url}/v1/load_lora_adapter", {"lora_name": name, "lora_path": path, "load_inplace": True})
+    def _publish(self, like: str) -> None:
+        """Makes an adapter's files the latest commit of HUB_ADAPTER. The engines are offline, so they find it in the Hub's cache."""
+        repository = Path(self._launcher.env["HF_HUB_CACHE"], "models--" + HUB_ADAPTER.replace("/", "--"))
+        commit = hashlib.sha1(like.encode()).hexdigest()
+        shutil.copytree(self._files.adapters[like], repository / "snapshots" / commit, dirs_exist_ok=True)
+        (repository / "refs").mkdir(exist_ok=True)
+        (repository / "refs" / "main").write_text(commit)
+
+    def _load_adapter(self, name: str, path: str, engine: Engine | None = None, in_place: bool = True) -> None:
+        call(f"{(engine or self._b).url}/v1/load_lora_adapter", {"lora_name": name, "lora_path": path, "load_inplace": in_place})
 
     def _pair(self, first: Variant, second: Variant) -> Callable[[], None]:
         """Returns a scenario in which the second variant must not hit the chunks of the first."""

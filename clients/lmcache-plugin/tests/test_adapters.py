@@ -4,9 +4,12 @@ import shutil
 import tempfile
 import unittest
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 from fake_engine import Adapter, Core
+from kvctrl_lmcache._sharing import _adapters
 from kvctrl_lmcache._sharing._weights import Identity, Incompatible
 
 
@@ -58,6 +61,23 @@ class AdaptersTest(unittest.TestCase):
         self.core.add_lora(Adapter(self.path, in_place=True))
         self.assertTrue(running.is_stale())
         self.assertEqual(self.outcome(), "new")
+
+    def test_ranks_keep_to_the_commit_that_was_added(self) -> None:
+        def read(adapter: Adapter) -> object:
+            return _adapters.load_adapter(lambda _, request: request.lora_path, None, adapter)
+
+        first, second = self.train("first", "commit-1"), self.train("second", "commit-2")
+        hub = SimpleNamespace(get_adapter_absolute_path=mock.Mock(return_value=first))
+        with mock.patch.dict("sys.modules", {"vllm.lora.utils": hub}), mock.patch.dict(_adapters._directories):
+            self.core.add_lora(adapter := Adapter("org/adapter", number=2))
+            hub.get_adapter_absolute_path.return_value = second
+            self.evict()
+            self.core.serve(adapter)
+            self.assertEqual((read(adapter), adapter.lora_path), (first, "org/adapter"))
+            self.core.add_lora(Adapter("org/adapter", number=2, in_place=True))
+            self.assertEqual(read(adapter), second)
+            shutil.rmtree(second)  # as on another node
+            self.assertEqual(read(adapter), "org/adapter")
 
     def test_load_after_an_unload(self) -> None:
         self.train("second")

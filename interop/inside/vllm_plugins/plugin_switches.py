@@ -25,7 +25,7 @@ def install() -> None:
     from kvctrl_lmcache._gpu import _layers
     from kvctrl_lmcache._moves import _compatibility
     from kvctrl_lmcache._peers import _peer
-    from kvctrl_lmcache._sharing import _generations, _keys, _reset, _rules, _scope, _weights
+    from kvctrl_lmcache._sharing import _adapters, _generations, _keys, _reset, _rules, _scope, _weights
     from kvctrl_lmcache._worker import _mla, _start
 
     def wrap(original: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
@@ -38,6 +38,7 @@ def install() -> None:
 
     # The other repairs have no original to fall back to, so each gets a substitute that does nothing useful.
     for owner, name, substitute in (
+        (_adapters, "set_directory", lambda *_: None),
         (_compatibility, "check_description", lambda *_: None),
         (_compatibility, "check_move", lambda *_: None),
         (_compatibility, "is_repaired", lambda _: False),

@@ -3,8 +3,11 @@
 The ranks read the files when the adapter is added, and again whenever it has been evicted, which by default happens at every switch
 between two adapters. Once the files have changed, nobody knows which weights a step will use. The adapter is then in doubt, and its
 requests bypass LMCache, until it is certain that the ranks read the files again.
+
+For an adapter from the Hub, the ranks would fetch the latest commit at every read. They keep to the one that was added instead.
 """
 
+import copy
 import importlib
 import logging
 import os
@@ -12,13 +15,14 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from .._lmcache import Adapter
+from .._lmcache import Adapter, RankWorker
 from . import _digests, _weights
 
 FILES = "adapter_config.json", "adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt"
 OPTIONS = "lora_dtype", "target_modules", "enable_tower_connector_lora"  # of the engine
 
 _logger = logging.getLogger(__package__)
+_directories: dict[str, str] = {}  # in a rank, by name_of
 
 
 @dataclass
@@ -35,12 +39,16 @@ def name_of(adapter: Adapter) -> str:
     return f"{adapter.lora_name}={adapter.lora_path}"
 
 
-def locate(path: str) -> str:
-    """The path can also name a repository of the Hub."""
-    try:
-        return str(importlib.import_module("vllm.lora.utils").get_adapter_absolute_path(path))
-    except Exception:  # The ranks report why the adapter cannot be found.
-        return path
+def set_directory(_worker: RankWorker, name: str, directory: str) -> None:
+    _directories[name] = directory
+
+
+def load_adapter(original: Callable[..., object], manager: object, adapter: Adapter) -> object:
+    """Has a rank read the files that the scheduler has examined. A rank on another node has to download them first."""
+    if os.path.isdir(directory := _directories.get(name_of(adapter), "")):
+        adapter = copy.copy(adapter)
+        adapter.lora_path = directory
+    return original(manager, adapter)
 
 
 @dataclass(frozen=True)
@@ -48,6 +56,7 @@ class Listener:
     """The engine's side. It identifies an adapter by name_of."""
 
     loaded_ids: Callable[[], set[int]]  # asks the ranks
+    on_locate: Callable[[str, str], object]  # gets the name of an adapter, and the directory from which the ranks must read it
     on_load: Callable[[str, str], None]  # gets the name of an adapter whose weights may be new, and their digest
     on_doubt: Callable[[str], None]  # gets the name of one whose requests may not get the weights that they were admitted with
 
@@ -66,7 +75,7 @@ class Adapters:
         """Has the ranks load an adapter. Each API server adds those of --lora-modules, but the ranks read them only once."""
         if not adapter.load_inplace and adapter.lora_int_id in engine.loaded_ids():
             return load()
-        directory = locate(adapter.lora_path)
+        directory = _locate(adapter, engine)
         files = _examine(directory)
         result = load()
         self._record(adapter, directory, files, engine)
@@ -77,7 +86,7 @@ class Adapters:
         self.check(adapter, engine)
         if adapter.load_inplace or (self._certain(adapter) is None and adapter.lora_int_id not in engine.loaded_ids()):
             known = self._by_name.get(name_of(adapter))
-            directory = known.directory if known else locate(adapter.lora_path)
+            directory = known.directory if known and not adapter.load_inplace else _locate(adapter, engine)
             self._record(adapter, directory, _examine(directory), engine)
         return self._certain(adapter)
 
@@ -129,6 +138,17 @@ class Adapters:
             return _weights.digest([_digests.of_files(files), adapter.is_3d_lora_weight, self._options]) if files else ""
         except OSError:
             return ""
+
+
+def _locate(adapter: Adapter, engine: Listener) -> str:
+    """The path can also name a repository of the Hub."""
+    try:
+        directory = str(importlib.import_module("vllm.lora.utils").get_adapter_absolute_path(adapter.lora_path))
+    except Exception:  # The ranks report why the adapter cannot be found.
+        return adapter.lora_path
+    if directory != adapter.lora_path:
+        engine.on_locate(name_of(adapter), directory)
+    return directory
 
 
 def _examine(directory: str) -> list[_digests.File]:

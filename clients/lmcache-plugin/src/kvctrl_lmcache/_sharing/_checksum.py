@@ -33,7 +33,7 @@ def of_model(model: Model) -> tuple[str, bool]:
                 checksum.update(part)
         except (RuntimeError, TypeError, AssertionError, AttributeError) as error:  # Some quantized tensors cannot be viewed as bytes.
             if is_complete:
-                _logger.warning("kvctrl-lmcache cannot read all weights, so a pause or a sleep empties the cache: %r", error)
+                _logger.warning("kvctrl-lmcache cannot read all weights, so every call to the ranks counts as new weights: %r", error)
             is_complete = False
     return checksum.hexdigest(), is_complete
 

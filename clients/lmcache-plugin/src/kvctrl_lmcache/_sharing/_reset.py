@@ -17,12 +17,12 @@ from .._cache import _lookups
 from .._hooks import after_import, wrap
 from .._lmcache import Adapter, CacheLayout, Connector, EmbeddingClient, EngineCore, Executor, RankWorker, Request
 from .._worker import _exit, _nodes
-from . import _checkpoint, _ranks
+from . import _adapters, _checkpoint, _ranks
 from ._tracker import Tracker, ask_ranks
 
 # The beginnings of the methods after which no checksum is needed. vLLM 0.36 calls has_incomplete_weight_update to see if it is ready.
 HARMLESS_CALLS = "get_", "has_", "list_", "compute_", "release_late_interaction", "flush_aux_output"
-ADAPTER_CALLS = re.compile("lora|adapter|weight")  # the methods that may replace an adapter in a rank's memory
+ADAPTER_CALLS = re.compile("lora|adapter|weight(?!_transfer_engine)")  # the methods that may replace an adapter in a rank's memory
 
 _logger = logging.getLogger(__package__)
 _is_pausing: ContextVar[bool] = ContextVar("is_pausing", default=False)
@@ -41,6 +41,7 @@ def watch_start() -> None:
     after_import(f"{loaders}.base_loader", partial(hook, "BaseModelLoader", "load_model", _checkpoint.load_model))
     after_import(f"{loaders}.default_loader", partial(hook, "DefaultModelLoader", "_prepare_weights", _checkpoint.prepare_weights))
     after_import(f"{loaders}.runai_streamer_loader", partial(hook, "RunaiModelStreamerLoader", "_prepare_weights", _checkpoint.prepare_weights))
+    after_import("vllm.lora.worker_manager", partial(hook, "WorkerLoRAManager", "_load_adapter", _adapters.load_adapter))
     after_import("vllm.v1.executor.abstract", partial(hook, "Executor", "initialize_from_config", initialize_from_config))
     after_import("vllm.v1.engine.core_client", partial(hook, "InprocClient", "__init__", embed))
 

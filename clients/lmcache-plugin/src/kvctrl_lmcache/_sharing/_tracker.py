@@ -134,7 +134,8 @@ class Tracker:
             self.adapters.check(adapter, self.listener(core))
 
     def listener(self, core: EngineCore) -> _adapters.Listener:
-        return _adapters.Listener(partial(_loaded_adapters, core), partial(self._add_adapter, core), partial(_retire_adapter, core))
+        return _adapters.Listener(partial(_loaded_adapters, core), partial(ask_ranks, core.model_executor, _adapters.set_directory),
+                                  partial(self._add_adapter, core), partial(_retire_adapter, core))
 
     def _add_adapter(self, core: EngineCore, name: str, files: str) -> None:
         """A chunk does not show its adapter, so new files cost the whole cache."""
