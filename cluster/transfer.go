@@ -62,11 +62,15 @@ func (n *Node) transferGracefully(ctx context.Context, nodeID string) error {
 	}
 	pauseCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	for _, task := range n.opts.LeaderTasks {
-		if task.Pause != nil {
-			resume := task.Pause(pauseCtx)
-			defer resume()
+	// A hung member of one plane must not use up the time of the other.
+	resumes := parallel.Map(n.opts.LeaderTasks, func(task LeaderTask) func() {
+		if task.Pause == nil {
+			return func() {}
 		}
+		return task.Pause(pauseCtx)
+	})
+	for _, resume := range resumes {
+		defer resume()
 	}
 	return n.transferError(n.transferTo(ctx, nodeID), nodeID)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -43,6 +44,28 @@ func TestTransfer_OnlyToVoters(t *testing.T) {
 		testutil.Must(t, leader.Transfer(t.Context(), target.id))
 		waitUntil(t, "target leads", target.IsLeader)
 		mustPropose(t, target, "cmd:1")
+	})
+}
+
+// TestTransfer_PausesAllTasksAtOnce tests that a task with a hung command leaves the others their time.
+func TestTransfer_PausesAllTasksAtOnce(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		var pausedInTime, resumed atomic.Int32
+		hung := LeaderTask{
+			Name: "hung",
+			Run:  func(ctx context.Context, _ uint64) error { <-ctx.Done(); return nil },
+			Pause: func(ctx context.Context) func() {
+				if ctx.Err() == nil {
+					pausedInTime.Add(1)
+				}
+				<-ctx.Done()
+				return func() { resumed.Add(1) }
+			},
+		}
+		c := startSim(t, simOptions{fakeFSM: true, tune: func(o *Options) { o.LeaderTasks = []LeaderTask{hung, hung} }})
+		testutil.Must(t, c.waitLeader().Transfer(t.Context(), ""))
+		wantEqual(t, "tasks that were paused in time", pausedInTime.Load(), 2)
+		wantEqual(t, "resumed tasks", resumed.Load(), 2)
 	})
 }
 
