@@ -304,6 +304,23 @@ func TestForward_LeaderTimesOutFirst(t *testing.T) {
 	})
 }
 
+// TestForward_HeldDuringTransfer tests that a command reaches the next leader, even if the previous one has held it for
+// longer than its timeout.
+func TestForward_HeldDuringTransfer(t *testing.T) {
+	for receiver, name := range []string{"sent to the leader", "sent to a follower"} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c := newFakeCluster(t, 3)
+			c.rigs[0].exec.do = func(context.Context, executor.Command) (registry.Event, error) {
+				time.Sleep(3 * time.Second)
+				c.leader.Store(2)
+				return registry.Event{}, lifecycle.ErrNotLeading
+			}
+			wantResponse(t, c.rigs[receiver].post("/clear?timeout=1s", clearE1), 200)
+			wantEqual(t, "executed commands", len(c.attempts()), 1)
+		})
+	}
+}
+
 // TestForward_ClosedLeader tests that a write waits for the next leader if the current one has closed its server.
 func TestForward_ClosedLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

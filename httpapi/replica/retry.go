@@ -89,7 +89,9 @@ func (call *mutationCall) submit() (*bufferedResponse, error) {
 func (call *mutationCall) attempt(ctx context.Context) (*bufferedResponse, rest.Verdict, error) {
 	s := call.server
 	if s.opts.Node.IsLeader() {
+		began := time.Now()
 		response, err := s.executeLocally(ctx, call.mutation)
+		call.extendLeaderWait(began) // A leader holds commands during a transfer.
 		if err == nil || errors.Is(err, errFollow) {
 			return response, rest.Final, err
 		}
@@ -99,6 +101,11 @@ func (call *mutationCall) attempt(ctx context.Context) (*bufferedResponse, rest.
 		return nil, call.classify(err), err
 	}
 	return call.forward(ctx)
+}
+
+// extendLeaderWait keeps the time since began, during which there was a leader, from counting as a wait for one.
+func (call *mutationCall) extendLeaderWait(began time.Time) {
+	call.leaderDeadline = call.leaderDeadline.Add(time.Since(began))
 }
 
 // classify returns whether a failed attempt may have taken effect. A busy error is retried if an earlier attempt
