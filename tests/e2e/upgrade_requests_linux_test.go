@@ -57,6 +57,7 @@ func TestUpgrade_ControllerBehindTheBalancer(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	HAProxy(t)
 	o := BalancerNetwork(t)
+	o.Strict = true // Relaxed health checks would miss a shutdown.
 	c := StartCluster(t, 3, ClusterOptions{balancer: &o, Binary: Released(t, previousRelease),
 		Args: []string{"--monitor-port", "0", "--advertise-host", o.Host}})
 	c.awaitLevel(previousLevel)

@@ -16,9 +16,9 @@ const MaxShutdownTime = max(transferTimeout, lameDuckTime) + rest.DefaultDrainTi
 const (
 	// transferTimeout limits the leadership transfer, which gives running commands half of this time to finish.
 	transferTimeout = 6 * time.Second
-	// lameDuckTime is how long a replica keeps serving after its probes begin to fail. HAProxy checks every 0.5 s, and
-	// cannot repeat a command whose connection closes.
-	lameDuckTime = time.Second
+	// lameDuckTime is how long a replica keeps serving after its probes begin to fail. HAProxy takes up to 1.5 s to
+	// notice, and cannot repeat a command whose connection closes.
+	lameDuckTime = 2 * time.Second
 	// nodeCloseTimeout limits the last step, which closes the Raft node after the servers have stopped.
 	nodeCloseTimeout = 15 * time.Second
 )
