@@ -16,6 +16,7 @@ from real_vllm.outputs import CheckFailed
 
 START_TIMEOUT_SECONDS = 1800  # An engine that is not forked takes six minutes to start on two busy cores.
 CPU_PLUGINS = os.path.join(INSIDE, "vllm_plugins")
+FORKS_SOCKET = "forks.sock"
 GPU_DEFAULTS = "V2 model runner with async_scheduling=True"  # from inside/vllm_plugins/vllm_gpu_defaults.py
 
 ENVIRONMENT = {
@@ -89,14 +90,16 @@ class Launcher:
                     with open(f"/proc/{pid}/maps") as maps:
                         paths.update(re.findall(r"/dev/shm/(?:lmcache|psm)_\w+$", maps.read(), re.MULTILINE))
         end_all()
+        self._fork_server = None
+        paths.add(os.path.join(self.run_dir, FORKS_SOCKET))
         for path in paths:
             with contextlib.suppress(FileNotFoundError):
                 os.remove(path)
 
     def _forked(self, command: list[str], env: dict[str, str]) -> list[str]:
-        """Wraps a command so that it runs in a fork. All forks share the first command's PYTHONHASHSEED."""
+        """Wraps a command so that it runs in a fork. Until stop, all forks inherit the first command's PYTHONHASHSEED and variables."""
         script = ["python3", os.path.join(INSIDE, "vllm_forks.py")]
-        socket = os.path.join(self.run_dir, "forks.sock")
+        socket = os.path.join(self.run_dir, FORKS_SOCKET)
         if not self._fork_server:
             log = os.path.join(self.run_dir, "forks.log")
             self._fork_server = Process("the fork server", [*script, "serve", socket], log, env, self.run_dir, answers=True)

@@ -60,6 +60,7 @@ class PeersTest:
             peers_example.check(self._launcher, OutputChecker(self._seed))
         if faults := [step for step in peers_faults.STEPS if step in steps]:
             peers_faults.FaultsTest(self._launcher, self._seed).run(faults)
+            self._launcher.stop()  # Later engines must not inherit the address of the first one.
         selected = [step for step in OWN_STEPS if step in steps]
         for step in selected:
             print(f"  {step}", flush=True)
