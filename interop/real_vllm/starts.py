@@ -73,8 +73,9 @@ class StartsTest:
         variables = {"PYTHONPATH": os.pathsep.join([str(metadata.parent), self._launcher.env["PYTHONPATH"]])}
         self._fixture.check_refused_start("vllm-unsupported", "cannot repair the installed version of LMCache (0.5.5)",
                                           *_transfer_config(Recipe().connector()), variables=variables)
-        engine = self._fixture.add_engine("vllm-no-lmcache", *_transfer_config({"kv_connector": "ExampleConnector", "kv_role": "kv_both"}),
-                                          variables=variables)
+        storage = {"shared_storage_path": os.path.join(self._launcher.run_dir, "example-connector")}  # By default, runs share /tmp.
+        connector = {"kv_connector": "ExampleConnector", "kv_role": "kv_both", "kv_connector_extra_config": storage}
+        engine = self._fixture.add_engine("vllm-no-lmcache", *_transfer_config(connector), variables=variables)
         self._outputs.check(engine, self._outputs.store(self._fixture.b, "uncached"), cached=0)
         self._fixture.stop_engine(engine)
 
