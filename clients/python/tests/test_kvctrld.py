@@ -85,9 +85,9 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             self.assertGreater(lease.chunks, 0)
             self.assertEqual(lease.stored, lease.chunks)
 
-            # A shorter lease on the same prompt does not shorten the first.
+            # A shorter lease on the same prompt does not shorten the first, which the prefetch's read may have renewed.
             again = (await client.lease(PROMPT, "sim", 60, deadline=FOREVER)).raise_for_status()
-            self.assertEqual(again.expires_at, lease.expires_at)
+            self.assertTrue(lease.expires_at <= again.expires_at <= time.time() + 602, (lease, again))
             self.assertEqual(again.pin_id, lease.pin_id)
 
             # A lease with its own ID is independent of the first.
