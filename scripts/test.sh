@@ -163,6 +163,8 @@ esac
 
 [ -e "$dir/failed" ] || exit 0
 printf '\nFailures:\n'
-grep -E '^(--- FAIL|FAIL[[:space:]]|FAIL: |ERROR: )' "$dir/output" || true
+# The replicas' logs bury a failed test's own messages, so the first line of each is repeated.
+awk '/^(--- FAIL|FAIL[ \t]|FAIL: |ERROR: )/ { print; left = /^--- FAIL/ ? 25 : 0 }
+	/^ +[a-z0-9_]+\.go:[0-9]+: / && !/: log of / && left-- > 0 { print substr($0, 1, 300) }' "$dir/output"
 sed 's/^/FAILED: /' "$dir/failed"
 exit 1
