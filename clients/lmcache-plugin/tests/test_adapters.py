@@ -76,8 +76,12 @@ class AdaptersTest(unittest.TestCase):
             self.assertEqual((read(adapter), adapter.lora_path), (first, "org/adapter"))
             self.core.add_lora(Adapter("org/adapter", number=2, in_place=True))
             self.assertEqual(read(adapter), second)
-            shutil.rmtree(second)  # as on another node
-            self.assertEqual(read(adapter), "org/adapter")
+
+            shutil.rmtree(second)  # Another node keeps the Hub's cache elsewhere.
+            hub.get_adapter_absolute_path.return_value = own_copy = self.train("second", "elsewhere")
+            self.assertEqual(read(adapter), own_copy)
+            hub.get_adapter_absolute_path.return_value = self.train("third", "commit-3")
+            self.assertEqual(read(adapter), own_copy)
 
     def test_load_after_an_unload(self) -> None:
         self.train("second")

@@ -44,10 +44,12 @@ def set_directory(_worker: RankWorker, name: str, directory: str) -> None:
 
 
 def load_adapter(original: Callable[..., object], manager: object, adapter: Adapter) -> object:
-    """Has a rank read the files that the scheduler has examined. A rank on another node has to download them first."""
-    if os.path.isdir(directory := _directories.get(name_of(adapter), "")):
+    """Has a rank read the files that the scheduler has examined. A rank on another node downloads its own copy once."""
+    if (name := name_of(adapter)) in _directories:
+        if not os.path.isdir(_directories[name]):
+            _directories[name] = _download(adapter)
         adapter = copy.copy(adapter)
-        adapter.lora_path = directory
+        adapter.lora_path = _directories[name]
     return original(manager, adapter)
 
 
@@ -140,10 +142,14 @@ class Adapters:
             return ""
 
 
+def _download(adapter: Adapter) -> str:
+    """Returns the directory of an adapter, whose path can also name a repository of the Hub."""
+    return str(importlib.import_module("vllm.lora.utils").get_adapter_absolute_path(adapter.lora_path))
+
+
 def _locate(adapter: Adapter, engine: Listener) -> str:
-    """The path can also name a repository of the Hub."""
     try:
-        directory = str(importlib.import_module("vllm.lora.utils").get_adapter_absolute_path(adapter.lora_path))
+        directory = _download(adapter)
     except Exception:  # The ranks report why the adapter cannot be found.
         return adapter.lora_path
     if directory != adapter.lora_path:
