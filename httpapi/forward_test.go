@@ -331,6 +331,30 @@ func TestForward_ClosedLeader(t *testing.T) {
 	})
 }
 
+// TestForward_CanceledByLeader tests that a client never gets the response to a request that the leader has canceled, as
+// it does when its peer port closes.
+func TestForward_CanceledByLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t, 3)
+		port, closePort := context.WithCancel(t.Context())
+		c.rigs[0].exec.do = func(ctx context.Context, cmd executor.Command) (registry.Event, error) {
+			c.leader.Store(2)
+			closePort()
+			return registry.Event{ID: cmd.EventID, State: registry.EventRunning}, ctx.Err()
+		}
+		c.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
+			if port.Err() != nil {
+				return c.sendToLeader(req)
+			}
+			w := httptest.NewRecorder()
+			c.peers[0].ServeHTTP(w, req.WithContext(port))
+			wantEqual(t, "the leader's status", w.Code, rest.StatusClientGone)
+			return w.Result(), nil
+		})
+		wantResponse(t, c.rigs[1].post("/clear", clearE1), 200)
+	})
+}
+
 // TestForward_BusyAfterLostResponse tests that a client never gets "busy" after an attempt that may have succeeded.
 // It would conclude that the command had not run, and send it again under a new event ID.
 func TestForward_BusyAfterLostResponse(t *testing.T) {
