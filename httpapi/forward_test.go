@@ -331,8 +331,8 @@ func TestForward_ClosedLeader(t *testing.T) {
 	})
 }
 
-// TestForward_CanceledByLeader tests that a client never gets the response to a request that the leader has canceled, as
-// it does when its peer port closes.
+// TestForward_CanceledByLeader tests that a client never gets the response to a request that the leader has canceled,
+// as it does when its peer port closes.
 func TestForward_CanceledByLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t, 3)

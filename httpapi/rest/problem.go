@@ -58,7 +58,7 @@ const StatusClientGone = 499
 // and otherwise the status of the error's Code.
 func (s *Server) writeProblem(w http.ResponseWriter, r *http.Request, err error) {
 	if r.Context().Err() != nil && s.Life.Err() == nil && errors.Is(err, context.Canceled) {
-		// The client has disconnected. The status is for our own metrics.
+		// The client has disconnected. The status is for our metrics, and for a follower that still receives it.
 		w.WriteHeader(StatusClientGone)
 		return
 	}
