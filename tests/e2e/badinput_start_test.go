@@ -49,8 +49,9 @@ func wantNoFaults(t *testing.T, r *Replica) {
 	t.Helper()
 	log := r.Log()
 	for _, word := range []string{"panic", "DATA RACE", "goroutine 1 [", "bug:", "diverged", "states differ"} {
-		if strings.Contains(log, word) {
-			t.Errorf("the log of the replica on %s has %q", r.PeerAddr(), word)
+		if before, after, found := strings.Cut(log, word); found {
+			excerpt := before[strings.LastIndexByte(before, '\n')+1:] + word + after
+			t.Errorf("the log of the replica on %s has %q: %.2000s", r.PeerAddr(), word, excerpt)
 		}
 	}
 }
