@@ -51,7 +51,7 @@ var queryParamSchemas = map[string]map[string]any{
 		"description": "Maximum number of results."},
 	"event_id:pin": {"type": "string",
 		"description": "An idempotency key: a repeated request does not release a newer pin with the same ID."},
-	"cache_salt:pin": {"type": "string",
+	"cache_salt:pin": {"type": "string", "maxLength": 128, "pattern": `^[^@/\\\x00]*$`,
 		"description": "The pin's tenant; empty for the tenant without a salt. Default: the only tenant with this ID."},
 	"cache_salt:models": {"type": "string",
 		"description": "Only results for this tenant; empty for the tenant without a salt."},
