@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 
+	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
@@ -51,7 +52,7 @@ var queryParamSchemas = map[string]map[string]any{
 		"description": "Maximum number of results."},
 	"event_id:pin": {"type": "string",
 		"description": "An idempotency key: a repeated request does not release a newer pin with the same ID."},
-	"cache_salt:pin": {"type": "string", "maxLength": 128, "pattern": `^[^@/\\\x00]*$`,
+	"cache_salt:pin": {"type": "string", "maxLength": wire.MaxSaltChars, "pattern": wire.SaltPattern,
 		"description": "The pin's tenant; empty for the tenant without a salt. Default: the only tenant with this ID."},
 	"cache_salt:models": {"type": "string",
 		"description": "Only results for this tenant; empty for the tenant without a salt."},
@@ -81,6 +82,11 @@ func amendOperation(path string, operation map[string]any) {
 				"application/json", replica.SchemaRef("Accepted"))
 			delete(responses, "200")
 			return // The body is optional.
+		}
+	case pathQuota:
+		if _, setsQuota := operation["requestBody"]; setsQuota { // The other methods accept any salt, as in LMCache.
+			operation["parameters"].([]map[string]any)[0]["schema"] = map[string]any{"type": "string",
+				"maxLength": wire.MaxSaltChars, "pattern": wire.SaltPattern}
 		}
 	case pathHeartbeat:
 		responses["404"] = replica.Response("The server is not registered and must register again.", "application/json",

@@ -44,6 +44,9 @@ var bodyDefaultQuota = rest.Schema{
 // pathDefaultQuota is the path of the default quota, which applies to tenants without their own quota.
 const pathDefaultQuota = "/quota/config"
 
+// pathQuota matches slashes, so that they get a clear error instead of 404.
+const pathQuota = "/quota/{cache_salt:(?s:.+)}"
+
 // quotaFeature returns the routes of LMCache's FleetEvictionController (tenant quotas, pins and deletes) and the
 // eviction metric. Writes go through the log, and reads are served from this replica's state.
 func (s *Server) quotaFeature() feature {
@@ -54,7 +57,6 @@ func (s *Server) quotaFeature() feature {
 	if s.opts.NoEviction {
 		return quotas
 	}
-	const pathQuota = "/quota/{cache_salt:(?s:.+)}" // matches slashes, so that they get a clear error instead of 404
 	writeErrors := []int{400, 422, 503, 504}
 	quotas.routes = []replica.Route{
 		{

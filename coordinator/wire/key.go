@@ -28,8 +28,11 @@ const (
 	keyTags
 )
 
-// maxSaltChars is LMCache's limit on the length of a cache salt.
-const maxSaltChars = 128
+// LMCache's limits on a cache salt. CheckSalt enforces them.
+const (
+	MaxSaltChars = 128
+	SaltPattern  = `^[^@/\\\x00]*$`
+)
 
 // decodeKey decodes the key object raw. Type errors are added to d.faults. The returned error is for a well-typed
 // key with an invalid value, which LMCache reports later than other errors.
@@ -97,8 +100,8 @@ func CheckSalt(salt string) error {
 	switch {
 	case strings.ContainsAny(salt, "@/\\\x00"):
 		return errors.New(`cache_salt must not contain '@', '/', '\' or NUL`)
-	case utf8.RuneCountInString(salt) > maxSaltChars:
-		return fmt.Errorf("cache_salt exceeds max length %d", maxSaltChars)
+	case utf8.RuneCountInString(salt) > MaxSaltChars:
+		return fmt.Errorf("cache_salt exceeds max length %d", MaxSaltChars)
 	}
 	return nil
 }

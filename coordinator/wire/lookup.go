@@ -61,7 +61,7 @@ var (
 		Doc: "World size (number of ranks) of the engine. Default: 1."}
 	FieldSalt = rest.Field{Name: "cache_salt", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc:   "Tenant (cache salt). Default: none.",
-		Shape: map[string]any{"pattern": `^[^@/\\\x00]*$`, "maxLength": 128}}
+		Shape: map[string]any{"pattern": SaltPattern, "maxLength": MaxSaltChars}}
 	FieldTags = rest.Field{Name: "tags", Kind: rest.KindTexts, Check: validateTags,
 		Doc:   "Exact set of tags on the keys, such as lora. Default: no tags, which matches the base model.",
 		Shape: map[string]any{"propertyNames": map[string]any{"minLength": 1}}}
