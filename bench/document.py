@@ -142,8 +142,8 @@ holds all conversations, a small one holds a third, and vLLM's own cache is half
 | Round robin with reads | 88% | 78% | 281 / 367 ms |
 | Round robin without reads | 46% | 30% | 692 / 1,641 ms |
 
-Reads transfer only whole chunks, so they fall further behind session affinity with shorter conversations. They add 4.5 ms to the 229 ms of a request of
-518 tokens that misses everywhere (the median of 300 pairs, with a 95% confidence interval of 0.1 to 8.4 ms).
+Reads transfer only whole chunks, so they fall further behind session affinity with shorter conversations. They add 4.5 ms to the 229 ms
+of a request of 518 tokens that misses everywhere (the median of 300 pairs, with a 95% confidence interval of 0.1 to 8.4 ms).
 
 The engines ran vLLM 0.33 with two layers of SmolLM2-135M, on two cores of an AMD EPYC, and read over loopback TCP with NIXL as released.
 **A CPU computes far more slowly than a GPU, so the times do not carry over.**
