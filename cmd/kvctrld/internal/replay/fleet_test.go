@@ -27,6 +27,16 @@ const sampleTrace = `{"timestamp": 0, "input_length": 1024, "output_length": 5, 
 
 var withKVCtrl = routing.Scenario{Policy: routing.KVCtrl}
 
+// oracle is an Index that inspects the servers themselves.
+type oracle struct{}
+
+func (oracle) Match(_ context.Context, f *Fleet, prompt []int64, cached []int32) bool {
+	for i, s := range f.servers {
+		cached[i] = int32(s.Holds(prompt))
+	}
+	return true
+}
+
 func mustRead(t *testing.T, text string) *trace.Trace {
 	t.Helper()
 	requests, err := trace.Read(strings.NewReader(text), trace.Format{})
@@ -49,7 +59,7 @@ func newTestFleet(t *testing.T, o simserver.Options) *Fleet {
 // The first prompt takes 1.024 s, so the second one goes to the other server. Later prompts follow their prefixes.
 func TestReplay_ReachesTheExpectedHitsAndLatency(t *testing.T) {
 	f := newTestFleet(t, simserver.Options{})
-	r, err := f.Replay(t.Context(), mustRead(t, sampleTrace), withKVCtrl, Oracle{}, nil)
+	r, err := f.Replay(t.Context(), mustRead(t, sampleTrace), withKVCtrl, oracle{}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +87,7 @@ func TestBaselines_AgreeWithSimulatedServers(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			simulated, err := f.Replay(t.Context(), requests, b.scenario(requests, model), Oracle{}, nil)
+			simulated, err := f.Replay(t.Context(), requests, b.scenario(requests, model), oracle{}, nil)
 			if err != nil {
 				t.Fatal(err)
 			}

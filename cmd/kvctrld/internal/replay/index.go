@@ -23,14 +23,3 @@ func (q *Query) Match(ctx context.Context, f *Fleet, prompt []int64, cached []in
 	}
 	return err == nil
 }
-
-// Oracle inspects the servers themselves.
-type Oracle struct{}
-
-// Match implements Index.
-func (Oracle) Match(_ context.Context, f *Fleet, prompt []int64, cached []int32) bool {
-	for i, s := range f.servers {
-		cached[i] = int32(s.Holds(prompt))
-	}
-	return true
-}

@@ -165,7 +165,7 @@ func TestRollingRestart_FailsIfNoReplicaSupportsDrains(t *testing.T) {
 	f := newTestFleet(t, simserver.Options{})
 	restarts := &RollingRestart{Interval: time.Second, Drain: true,
 		Client: &Client{Addrs: []string{gone.URL}}, Clock: NewClock(1)}
-	_, err := f.Replay(t.Context(), cyclingRequests(t, 9), withKVCtrl, Oracle{},
+	_, err := f.Replay(t.Context(), cyclingRequests(t, 9), withKVCtrl, oracle{},
 		func(at time.Duration) error { return restarts.Advance(t.Context(), f, at) })
 	if err == nil || err.Error() != "no replica can drain s0" {
 		t.Errorf("got the error %v, want one that names the drain", err)
