@@ -30,7 +30,7 @@ func (s *replicaSet) RoundTrip(req *http.Request) (*http.Response, error) {
 			return nil, err
 		}
 		if len(body) > maxReplayBytes {
-			unbuffered = req.Body
+			unbuffered = unreadPart(req, len(body))
 		}
 	}
 	c, _ := s.keys.credentialOf(req.Header)
@@ -50,6 +50,15 @@ func (s *replicaSet) RoundTrip(req *http.Request) (*http.Response, error) {
 		s.confirmRejection(req.Context(), c) // The next request then gets another key.
 	}
 	return resp, err
+}
+
+// unreadPart returns the rest of a request's body after n bytes. It does not read beyond the declared length, because
+// the replica can respond by then. The server then closes the body, and the failed read would cut the response short.
+func unreadPart(req *http.Request, n int) io.Reader {
+	if req.ContentLength < 0 {
+		return req.Body
+	}
+	return io.LimitReader(req.Body, req.ContentLength-int64(n))
 }
 
 // handleProxyError responds with 503 to a proxied request that got no response from any replica.

@@ -1,8 +1,11 @@
 package relay
 
 import (
+	"crypto/tls"
 	"io"
 	"net/http"
+	"net/http/httptest"
+	"net/url"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -164,4 +167,37 @@ func TestProxy_RetriesThroughShortOutage(t *testing.T) {
 		resp.Body.Close()
 		r.replicas.close()
 	})
+}
+
+// The server closes a request's body when the response begins, which can be as soon as its last byte has been sent.
+func TestProxy_DoesNotReadBeyondALargeBody(t *testing.T) {
+	const size = maxReplayBytes + 100
+	replica := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		if n, err := io.Copy(io.Discard, req.Body); n != size || err != nil {
+			t.Errorf("the replica got %d bytes and the error %v, want %d bytes", n, err, size)
+		}
+	}))
+	defer replica.Close()
+	base, err := url.Parse(replica.URL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	replicas := newReplicaSet([]*url.URL{base}, "", func() *tls.Config { return nil })
+	defer replicas.close()
+
+	const beyond = "beyond the declared length"
+	body := strings.NewReader(strings.Repeat("x", size) + beyond)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "/directory/lookup", body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.ContentLength = size
+	resp, err := replicas.RoundTrip(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	resp.Body.Close()
+	if body.Len() != len(beyond) {
+		t.Errorf("the relay has read %d bytes beyond the body", len(beyond)-body.Len())
+	}
 }
