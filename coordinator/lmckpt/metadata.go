@@ -50,11 +50,10 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 		}
 	}
 	err = json.Unmarshal(text, &file)
-	var syntax *json.SyntaxError
 	switch {
 	case len(bytes.TrimSpace(text)) == 0:
 		return nil, errors.New("the file is empty")
-	case errors.As(err, &syntax) && syntax.Offset >= int64(len(text)):
+	case err != nil && isTruncatedJSON(text):
 		return nil, errTruncated
 	case err != nil:
 		return nil, fmt.Errorf("the file is damaged: %w", err)
@@ -85,4 +84,9 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 		}
 	}
 	return m, nil
+}
+
+// isTruncatedJSON reports whether text ends in the middle of a JSON value. The errors of json.Unmarshal do not tell.
+func isTruncatedJSON(text []byte) bool {
+	return errors.Is(json.NewDecoder(bytes.NewReader(text)).Decode(new(json.RawMessage)), io.ErrUnexpectedEOF)
 }
