@@ -60,8 +60,8 @@ func New(fleet, planeScript, version string) Document {
 func modules() map[string]string {
 	sources := map[string]string{
 		"main.js":                   read("main.js"),
-		"preact":                    read("third_party/preact/preact.module.js"),
-		"preact/hooks":              read("third_party/preact/hooks.module.js"),
+		"preact":                    read("third_party/preact/preact.mjs"),
+		"preact/hooks":              read("third_party/preact/hooks.mjs"),
 		"generated/skip-reasons.js": "export const skipReasons = " + literal(skipreason.Explanations) + ";",
 		"generated/plugin.js":       fmt.Sprintf("export const oldestSupported = %d;", pluginwire.OldestSupported),
 	}
