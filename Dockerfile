@@ -4,7 +4,7 @@
 # Behind a proxy: --build-arg HTTP_PROXY=… --build-arg HTTPS_PROXY=… --build-arg GOPROXY=….
 # If no image registry can be reached, scripts/stand-in-images.sh builds the two base images.
 
-FROM golang:1.26-bookworm AS build
+FROM golang:1.27-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libzmq3-dev pkg-config && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 ARG GOPROXY

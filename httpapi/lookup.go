@@ -6,8 +6,7 @@ import (
 	"strconv"
 	"sync"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/prompt"
@@ -149,7 +148,7 @@ func wouldCrash(reg *registry.Registry, hit *promptkeys.Hit) bool {
 // because LMCache's clients use the first.
 func appendHits(b []byte, hits []promptkeys.Hit, unavailable []string, why string) []byte {
 	b = append(b, `{"event_id":"Lookup`...)
-	b = append(b, uuid.NewString()...)
+	b = append(b, uuid.New().String()...)
 	b = append(b, `","layout_info":{`...)
 	for i, hit := range hits {
 		if i > 0 {

@@ -38,7 +38,8 @@ func describeResult(values rest.Values, err error) string {
 	}
 	for _, f := range faults {
 		location, _ := json.Marshal(f.Loc)
-		parts = append(parts, strings.TrimSpace(fmt.Sprintf("%s %s %s %s", f.Type, location, f.Input, f.Ctx)))
+		fault := fmt.Sprintf("%s %s %s %s", f.Type, location, string(f.Input), string(f.Ctx))
+		parts = append(parts, strings.TrimSpace(fault))
 	}
 	return strings.Join(parts, "; ")
 }

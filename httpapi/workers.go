@@ -6,8 +6,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -87,7 +86,7 @@ func (s *Server) queryWorkerInfo(w http.ResponseWriter, r *http.Request, vs rest
 	return s.WriteJSON(w, http.StatusOK, struct {
 		EventID string       `json:"event_id"`
 		Workers []workerInfo `json:"worker_infos"`
-	}{"QueryWorkerInfo" + uuid.NewString(), infos})
+	}{"QueryWorkerInfo" + uuid.New().String(), infos})
 }
 
 // workerInfos lists workers. Repeated ids are returned repeatedly, unknown ones are
@@ -140,7 +139,7 @@ func (s *Server) queryInstance(w http.ResponseWriter, r *http.Request, vs rest.V
 	return s.WriteJSON(w, http.StatusOK, struct {
 		EventID string `json:"event_id"`
 		Res     string `json:"res"`
-	}{"QueryInst" + uuid.NewString(), instance})
+	}{"QueryInst" + uuid.New().String(), instance})
 }
 
 // workers lists workers in order of registration. As in LMCache, a worker id without an
@@ -302,7 +301,7 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 	return s.WriteJSON(w, http.StatusOK, struct {
 		EventID string     `json:"event_id"`
 		Codes   errorCodes `json:"error_codes"`
-	}{"health" + uuid.NewString(), all})
+	}{"health" + uuid.New().String(), all})
 }
 
 // unresponsiveProblem returns a problem that names the workers that did not respond, or nil if all responded.

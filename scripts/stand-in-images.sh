@@ -3,7 +3,7 @@
 # machines that can reach Debian's packages but no image registry:
 #
 #   debian:bookworm-slim     debootstrap's smallest Debian
-#   golang:1.26-bookworm     the same with a C compiler, git and this machine's Go
+#   golang:1.27-bookworm     the same with a C compiler, git and this machine's Go
 #
 # The Dockerfile works unchanged with them. They lack the registry's layers and its
 # security updates. Existing images are kept unless FORCE=1. MIRROR selects another Debian
@@ -15,7 +15,7 @@
 set -eu
 
 docker=${DOCKER:-docker}
-go_image=golang:1.26-bookworm
+go_image=golang:1.27-bookworm
 slim_image=debian:bookworm-slim
 
 fail() { echo "stand-in-images: $*" >&2; exit 1; }
@@ -93,8 +93,8 @@ fi
 if missing "$go_image"; then
 	goroot=$(go env GOROOT) || fail "Go is missing: $go_image needs this machine's"
 	case $(go env GOVERSION) in
-	go1.26*) ;;
-	*) fail "this machine's Go is $(go env GOVERSION), $go_image wants 1.26" ;;
+	go1.27*) ;;
+	*) fail "this machine's Go is $(go env GOVERSION), $go_image wants 1.27" ;;
 	esac
 	echo "making $go_image with debootstrap and $(go env GOVERSION) from this machine"
 	debian ca-certificates,gcc,g++,libc6-dev,make,pkg-config,git

@@ -45,7 +45,7 @@ jobs:
         machine: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.machine }}
     timeout-minutes: 30
-    container: golang:1.26-bookworm # Debian 12 determines the oldest C library that the binary runs with.
+    container: golang:1.27-bookworm # Debian 12 determines the oldest C library that the binary runs with.
     steps:
       - uses: actions/checkout@v5
         with:

@@ -6,8 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"strings"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -60,7 +59,7 @@ func Quote(s string) string { return jobs.Quote(s) }
 
 // NewEventID generates the ID of an operation: its kind, a hyphen and a UUID.
 func NewEventID(kind registry.CommandKind) string {
-	return strings.ToUpper(string(kind[:1])) + string(kind[1:]) + "-" + uuid.NewString()
+	return strings.ToUpper(string(kind[:1])) + string(kind[1:]) + "-" + uuid.New().String()
 }
 
 // Request holds the parameters of a command: one delete or prefetch of a prompt on one MP server.

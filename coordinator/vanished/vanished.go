@@ -8,8 +8,7 @@ package vanished
 import (
 	"strings"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -51,5 +50,6 @@ type Timeout struct {
 // mp- and the hex digits of a UUID.
 func IsRandomID(id string) bool {
 	parsed, err := uuid.Parse(strings.TrimPrefix(id, "mp-"))
-	return err == nil && parsed.Version() == 4
+	version := parsed[6] >> 4
+	return err == nil && version == 4
 }

@@ -10,8 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+	"uuid"
 
-	"github.com/google/uuid"
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/internal/osutil/atomicfile"
@@ -256,7 +256,8 @@ func (d *Dir) ensureNodeID(want string) error {
 		return DirError(d.Path,
 			"the %s file contains %q, which is not a valid node id; write the correct id to the file", NodeIDFile, have)
 	case have != "" && want != "" && want != have:
-		if isGenerated := uuid.Validate(have) == nil; !isGenerated || !d.isUnusedRestore() {
+		_, err := uuid.Parse(have)
+		if isGenerated := err == nil; !isGenerated || !d.isUnusedRestore() {
 			return DirError(d.Path,
 				"belongs to node %q, not %q; start without --node-id, or with an empty --data-dir for a new node",
 				have, want)
@@ -272,7 +273,7 @@ func (d *Dir) ensureNodeID(want string) error {
 			"contains a log, but the %s file is missing; set --node-id to the node that the directory belongs to",
 			NodeIDFile)
 	case want == "":
-		want = uuid.NewString()
+		want = uuid.New().String()
 	}
 	d.NodeID = want
 	return d.Write(NodeIDFile, want)

@@ -4,8 +4,8 @@ import (
 	"encoding/json"
 	"errors"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"github.com/hashicorp/go-hclog"
 )
 
@@ -36,7 +36,7 @@ func Detach(path string) (clusterID string, err error) {
 		return "", err
 	}
 	// The new ID comes first: after a crash, the directory is at least cut off from the original cluster.
-	clusterID = uuid.NewString()
+	clusterID = uuid.New().String()
 	for _, f := range [][2]string{
 		{ClusterIDFile, clusterID}, {RestoredFile, time.Now().UTC().Format(time.RFC3339)}, {PeersFile, string(peers)},
 	} {

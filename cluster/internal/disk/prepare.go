@@ -10,8 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
@@ -42,7 +42,7 @@ type NewDir struct {
 // because a replica refuses to start without it, and so never uses an incomplete restore.
 func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	if d.NodeID == "" {
-		d.NodeID = uuid.NewString()
+		d.NodeID = uuid.New().String()
 	} else if !IDPattern.MatchString(d.NodeID) {
 		return "", fmt.Errorf(
 			"node id %q: want 1 to 64 letters, digits, dots, dashes or underscores, the first a letter or digit",
@@ -74,7 +74,7 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	if err := d.writeSnapshot(snapshot); err != nil {
 		return "", DirError(d.Path, "%w", err)
 	}
-	clusterID = uuid.NewString()
+	clusterID = uuid.New().String()
 	for _, f := range [][2]string{
 		{NodeIDFile, d.NodeID}, {ClusterIDFile, clusterID}, {RestoredFile, time.Now().UTC().Format(time.RFC3339)},
 		// VERSION is offset from the format level: level 1 is stored as Version, and each later level adds one.
@@ -138,5 +138,5 @@ func (d *Dir) renameOnlyMember(generated, nodeID string) error {
 			return DirError(d.Path, "%w", err)
 		}
 	}
-	return d.Write(ClusterIDFile, uuid.NewString())
+	return d.Write(ClusterIDFile, uuid.New().String())
 }

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
@@ -269,7 +269,7 @@ func (m *Membership) handleAbort(_ context.Context, from peer.Identity, c attemp
 // bootstrap asks every replica in set to prepare, and commits the new cluster if all agree. This replica must be the
 // first in set.
 func (m *Membership) bootstrap(ctx context.Context, set []peer.Identity) error {
-	a := &Attempt{Cluster: uuid.NewString(), Nodes: set}
+	a := &Attempt{Cluster: uuid.New().String(), Nodes: set}
 	if err := m.prepare(a); err != nil {
 		return err
 	}

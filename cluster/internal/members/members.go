@@ -7,8 +7,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
@@ -121,7 +121,7 @@ type Files interface {
 // calls BeginProbation, registers Handlers, and runs Run, WatchForOriginal and Lead.
 func Load(c Config) (*Membership, error) {
 	m := &Membership{
-		Config: c, run: uuid.NewString(), changes: make(chan change),
+		Config: c, run: uuid.New().String(), changes: make(chan change),
 		logLimit:  loglimit.Limiter{Interval: time.Minute, Max: 64},
 		list:      joinList{moved: map[raft.ServerID]movedMember{}},
 		processes: processTable{byID: map[string]memberProcess{}},

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -277,7 +277,8 @@ func (p *pass) addressIsStale(disk directory.Disk) bool {
 	if p.absentFor(disk) <= addressRetention {
 		return false
 	}
-	hasChosenID := uuid.Validate(strings.TrimPrefix(disk.Instance, "mp-")) != nil
+	_, err := uuid.Parse(strings.TrimPrefix(disk.Instance, "mp-"))
+	hasChosenID := err != nil
 	return hasChosenID
 }
 
