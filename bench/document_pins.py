@@ -57,7 +57,8 @@ def round_row_name(number: int) -> str:
 
 
 def rate_row(leg: dict[str, Any]) -> dict[str, Any]:
-    return next(row for row in leg["rows"] if row["what"] == RATE)
+    rows: list[dict[str, Any]] = leg["rows"]
+    return next(row for row in rows if row["what"] == RATE)
 
 
 def condition(leg: dict[str, Any]) -> str:

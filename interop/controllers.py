@@ -17,7 +17,7 @@ class Endpoint:
     rest: int
     worker: dict  # pull, reply, heartbeat
     peer: int
-    tls: "ssl.SSLContext | None" = None
+    tls: ssl.SSLContext | None = None
     token: str = ""
 
     @classmethod

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -18,7 +17,7 @@ SLEEPING_NIXL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "inside
 GLIDE = "valkey-glide-sync==2.6.0"
 FREE_GB_NEEDED = 9  # 6.2 GB installed; the rest is for unpacking
 INSTALL_SECONDS = 1800
-UV = "uv==0.13.15"
+UV = "uv==0.14.1"
 
 
 class Release:
@@ -141,7 +140,8 @@ def installed(venv: str) -> bool:
 
 
 def _find_python(oldest: tuple[int, int], user: str) -> str:
-    candidates = [sys.executable, "python3.12", "python3.13", "python3.11", "python3.10"]
+    """Returns a Python for engines or routers. The tests' own is too new for most releases of LMCache."""
+    candidates = ["python3.12", "python3.13", "python3.11", "python3.10"]
     pyenv = os.path.expanduser("~/.pyenv/versions")
     if os.path.isdir(pyenv):
         candidates += [os.path.join(pyenv, name, "bin", "python3") for name in sorted(os.listdir(pyenv))]
@@ -153,7 +153,7 @@ def _find_python(oldest: tuple[int, int], user: str) -> str:
 
 
 def _python_version(python: str) -> tuple[int, ...]:
-    ask = "import sys; print(*sys.version_info[:2])"
+    ask = "import ensurepip, sys; print(*sys.version_info[:2])"  # Debian packages ensurepip separately.
     answer = subprocess.run([python, "-c", ask], capture_output=True, text=True)
     return tuple(int(n) for n in answer.stdout.split()) if answer.returncode == 0 else (0, 0)
 

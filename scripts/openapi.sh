@@ -9,7 +9,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 if [ "${1-}" != alone ]; then
-	scripts/venv.sh openapi schemathesis==4.32.5 hypothesis==6.177.1 jsonschema_rs==0.60.3
+	scripts/venv.sh openapi schemathesis==4.32.5 hypothesis==6.179.0 jsonschema_rs==0.60.3
 	unshare --user --map-root-user --net true || {
 		echo "NOT TESTED: the OpenAPI check needs Linux with network namespaces" >&2
 		exit 3

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 # 1.2.3.devDATE+gCOMMIT.
 version=$(echo "${1#v}" | sed -E 's/-rc\.?/rc/; s/-dev$/.dev0/; s/-dev\.([0-9]+)\./.dev\1+/')
 
-scripts/need-python-tools.sh
+scripts/venv.sh wheel flit_core==4.2.0 # Users build the wheels too, with the Python of their engines.
 copies=$(mktemp -d)
 trap 'rm -rf "$copies"' EXIT
 mkdir -p dist
@@ -21,7 +21,7 @@ build() {
 	sed "s/^__version__ = .*/__version__ = \"$version\"/" "$1/src/$2/__init__.py" >"$copies/$2/src/$2/__init__.py"
 	rm -f dist/"$2"-*.whl
 	SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || echo 0) \
-		.interop/lint/bin/python -m flit_core.wheel --outdir "$PWD/dist" "$copies/$2"
+		.interop/wheel/bin/python -m flit_core.wheel --outdir "$PWD/dist" "$copies/$2"
 }
 
 build clients/python kvctrl

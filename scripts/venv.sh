@@ -6,9 +6,9 @@ cd "$(dirname "$0")/.."
 venv=.interop/$1
 shift
 [ "$(cat "$venv/installed" 2>/dev/null)" = "$*" ] && exit 0
-scripts/need-python.sh
 echo "installing $* into $venv (first run only)"
 rm -rf "$venv"
+python3 -c 'import ensurepip' 2>/dev/null || scripts/apt-install.sh "$*" python3 python3-venv || [ $? = 3 ]
 python3 -m venv "$venv"
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input "$@" || {
 	echo "error: cannot install $*; check that the package index is reachable" >&2

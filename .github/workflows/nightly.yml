@@ -40,7 +40,7 @@ jobs:
     # The stages have shorter limits of their own, which say what hung.
     timeout-minutes: ${{ matrix.pair && 300 || 150 }}
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       # The tests create network namespaces and start systemd, which needs a privileged container. The init process
       # reaps the children of the processes that the tests kill. Their data is in /dev/shm and /tmp, which by default
       # are too small and an overlay.
@@ -53,13 +53,16 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - name: Let uv link LMCache's 6 GB instead of copying them
         run: echo "UV_CACHE_DIR=$PWD/.interop/uv-cache" >>"$GITHUB_ENV"
-      - name: Install Python
-        run: scripts/need-python.sh
       - name: Install micromamba, which provides the Kubernetes test tools
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - name: Install Python for the tests, and Debian's for the engines
+        run: |
+          scripts/apt-install.sh "the engines" python3 python3-venv
+          micromamba create --yes --quiet --prefix /opt/python --channel conda-forge "python=$(cat .python-version)"
+          ln -s /opt/python/bin/python3 /usr/local/bin/
       - name: Make room for vLLM by deleting the runner's Android SDK
         if: matrix.pair
         run: find /unused -mindepth 1 -delete

@@ -24,7 +24,7 @@ class Variant:
     def send(self, engine: Engine, tokens: list[int], store: bool = True) -> tuple[int, Output]:
         """Returns the tokens that came from LMCache, and the output."""
         reset_prefix_cache(engine)
-        fields = {"model": SERVED_MODEL} | self.fields
+        fields: dict[str, Any] = {"model": SERVED_MODEL} | self.fields
         if not store:
             fields["kv_transfer_params"] = fields.get("kv_transfer_params", {}) | DO_NOT_STORE["kv_transfer_params"]
         if "messages" in fields:
