@@ -49,10 +49,10 @@ func TestParseText_RejectsARequestThatIsNotJSON(t *testing.T) {
 		`{"model": "m", "prompt": "hi",}`:                    true,
 		`{"messages": [{"role": "user", "content": "hi"},]}`: true,
 		"[\n  {\"role\": \"user\", \"content\": \"hi\"},\n]": true,
-		`{'prompt': 'hi'}`:                                   true,
-		`{"prompt": "cut of`:                                 true,
-		`[INST] What does "role": mean? [/INST]`:             false,
-		`{name} is a placeholder`:                            false,
+		`{'prompt': 'hi'}`:                       true,
+		`{"prompt": "cut of`:                     true,
+		`[INST] What does "role": mean? [/INST]`: false,
+		`{name} is a placeholder`:                false,
 	} {
 		if _, err := parseText(text); (err != nil) != isRejected {
 			t.Errorf("%s: got error %v, want one: %t", text, err, isRejected)
