@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib.util
+import re
 import shutil
 import ssl
 import subprocess
@@ -85,3 +86,18 @@ class TrustTest(unittest.IsolatedAsyncioTestCase):
                     result = await asyncio.wait_for(client.clear("x", deadline=3600), 60)
                     self.assertRegex(result.error, "KVCTRL_CACERT.*was not sent")
                     self.assertEqual(result.code, "")
+
+    async def test_ca_of_the_manual_is_trusted(self) -> None:
+        """That CA has no key usage extension, which Python requires by default since 3.13."""
+        page = (Path(__file__).parents[3] / "docs/reference/without-init.md").read_text()
+        (script,) = re.findall(r"```sh\n(openssl req -x509.*?)```", page, re.DOTALL)
+        with TemporaryDirectory() as name:
+            subprocess.run(["sh", "-ec", script.replace("10.0.0.1", "127.0.0.1")], cwd=name, check=True, capture_output=True)
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(f"{name}/127.0.0.1.crt", f"{name}/127.0.0.1.key")
+            async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server:
+                port = server.sockets[0].getsockname()[1]
+                with patch.dict("os.environ", KVCTRL_CACERT=f"{name}/ca.crt"):
+                    client = kvctrl.AsyncClient(f"https://127.0.0.1:{port}", deadline=60)
+                async with client:
+                    self.assertIn("reached", str((await client.lookup([1])).error))

@@ -21,12 +21,19 @@ class ReloadingContext(ssl.SSLContext):
 
     def __init__(self, ca_file: str) -> None:
         self._ca_file = ca_file
-        self.current = ssl.create_default_context(cafile=ca_file)
+        self.current = _load_context(ca_file)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         with contextlib.suppress(OSError):  # The file may be half written. Its previous contents stay in use.
-            self.current = ssl.create_default_context(cafile=self._ca_file)
+            self.current = _load_context(self._ca_file)
         return self.current.wrap_bio(*args, **kwargs)
+
+
+def _load_context(ca_file: str) -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=ca_file)
+    # Since Python 3.13, the default rejects CA certificates without a key usage extension, which kvctrld accepts.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def is_untrusted(error: BaseException | None) -> bool:
