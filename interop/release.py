@@ -140,7 +140,7 @@ def installed(venv: str) -> bool:
 
 
 def _find_python(oldest: tuple[int, int], user: str) -> str:
-    """Returns a Python for engines or routers. The tests' own is too new for most releases of LMCache."""
+    """Returns a Python for LMCache or production-stack. The one that runs the tests is too new for most of their releases."""
     candidates = ["python3.12", "python3.13", "python3.11", "python3.10"]
     pyenv = os.path.expanduser("~/.pyenv/versions")
     if os.path.isdir(pyenv):

@@ -6,6 +6,7 @@ scripts/need-python-tools.sh || { echo "error: cannot lint the Python sources be
 venv=$PWD/.interop/lint
 $venv/bin/ruff check --quiet
 $venv/bin/mypy --no-error-summary
+$venv/bin/mypy --no-error-summary --python-version 3.10 deploy/kubernetes/lmcache-operator/drain-hook.py
 for project in clients/python clients/lmcache-plugin; do
 	(cd $project && $venv/bin/mypy --no-error-summary)
 done

@@ -86,7 +86,8 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 	return m, nil
 }
 
-// isTruncatedJSON reports whether text ends in the middle of a JSON value. The errors of json.Unmarshal do not tell.
+// isTruncatedJSON reports whether text ends in the middle of a JSON value. json.Unmarshal reports that as an ordinary
+// syntax error.
 func isTruncatedJSON(text []byte) bool {
 	return errors.Is(json.NewDecoder(bytes.NewReader(text)).Decode(new(json.RawMessage)), io.ErrUnexpectedEOF)
 }
