@@ -104,7 +104,7 @@ def _compile(name: str, excerpt: str, directory: Path) -> None:
         Path(scratch, "excerpt.inc").write_text(excerpt)
         includes = (f"-I{path}" for path in (scratch, directory / "csrc", directory / "csrc" / "cuda"))
         _run(f"compile the kernel {name}",
-             "g++", "-std=c++17", "-O1", "-shared", "-fPIC", *includes, "-o", f"{scratch}/library", str(main))
+             "g++", "-std=c++23", "-O1", "-shared", "-fPIC", *includes, "-o", f"{scratch}/library", str(main))
         os.replace(f"{scratch}/library", library)  # An engine of another run may be using the old one.
     stamp.write_text(digest)
 
