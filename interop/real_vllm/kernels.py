@@ -18,6 +18,8 @@ from routing.routers import UNBUILT
 
 SOURCES = Path(INSIDE, "kernels")
 TIMEOUT_SECONDS = 900
+# The Debian machines of the part "deployment" may have an older C++ runtime than the compiler. PyTorch must not see this copy.
+STATIC_RUNTIME = "-static-libstdc++", "-Wl,--exclude-libs,ALL"
 
 
 def _in_process_excerpt(cuda: Path) -> str:
@@ -104,7 +106,7 @@ def _compile(name: str, excerpt: str, directory: Path) -> None:
         Path(scratch, "excerpt.inc").write_text(excerpt)
         includes = (f"-I{path}" for path in (scratch, directory / "csrc", directory / "csrc" / "cuda"))
         _run(f"compile the kernel {name}",
-             "g++", "-std=c++23", "-O1", "-shared", "-fPIC", *includes, "-o", f"{scratch}/library", str(main))
+             "g++", "-std=c++23", "-O1", "-shared", "-fPIC", *STATIC_RUNTIME, *includes, "-o", f"{scratch}/library", str(main))
         os.replace(f"{scratch}/library", library)  # An engine of another run may be using the old one.
     stamp.write_text(digest)
 
