@@ -15,7 +15,7 @@ from ._peers import _metrics
 from ._sharing import _reset
 from ._worker import _address, _grace
 
-__version__ = "0.16.0.dev0"
+__version__ = "0.17.0.dev0"
 __all__ = ["install"]
 
 # The tested LMCache releases, and the package that holds in-process mode in each.
