@@ -105,7 +105,7 @@ class Core:
         self.requests: dict[int, Request] = {}
         self.scheduler = SimpleNamespace(requests=self.requests, connector=None, has_unfinished_requests=lambda: bool(self.requests))
         self.connector = mock.Mock(lookup_client=None)
-        _reset.add_connector(self.connector)
+        _ranks.connectors.add(self.connector)
         executor = cast(Any, self.model_executor)
         with (mock.patch.multiple(_settings, switches_of=lambda _: set(), digest_basic=lambda *_: "basic", digest_further=lambda *_: "further",
                                   digest_layers=lambda _: "layers"),

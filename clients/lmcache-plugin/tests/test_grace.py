@@ -1,24 +1,24 @@
 """Tests which engines get time to deregister. interop/in_process/steps_scaling.py tests the deregistration itself."""
 
 import unittest
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
+from kvctrl_lmcache import _activation, _refusals, _upstream
+from kvctrl_lmcache._hooks import wrap
+from kvctrl_lmcache._patches import When
 from kvctrl_lmcache._worker import _grace
 
 
 def timeout_after_start(transfer: dict[str, Any] | None, requested: float | None) -> Any:
     """Starts an engine in a stand-in for vLLM, and returns the time that its processes get to stop."""
     timeouts: list[float | None] = []
-
-    class Manager:
-        def __init__(self, vllm_config: object) -> None:
-            pass
-
-    vllm: Any = ModuleType(_grace.MODULE)
-    vllm.CoreEngineProcManager, vllm.shutdown = Manager, lambda processes, timeout=None: timeouts.append(timeout)
-    _grace.watch(vllm)
-    Manager(vllm_config=SimpleNamespace(kv_transfer_config=transfer and SimpleNamespace(**transfer)))
+    vllm = SimpleNamespace(shutdown=lambda processes, timeout=None: timeouts.append(timeout))
+    with (mock.patch.dict("sys.modules", {_upstream.module_of("engine_utils"): vllm}),
+          mock.patch.multiple(_activation, _reached=When(0), _applied=set()),
+          mock.patch.object(_refusals, "unsupported_release", return_value=None)):
+        wrap(lambda vllm_config: None, _grace.launch)(vllm_config=SimpleNamespace(kv_transfer_config=transfer and SimpleNamespace(**transfer)))
     vllm.shutdown([], timeout=requested)
     return timeouts[0]
 

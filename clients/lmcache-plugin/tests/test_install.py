@@ -114,7 +114,8 @@ class InstallTest(unittest.TestCase):
         shutil.copytree(PROJECT / "src", self.site)
         self.add_lmcache("0.5.7.post1")
         self.add_files({**VLLM, "lmcache/inprocess/integration/vllm/vllm_v1_adapter.py": "NAME = __name__\n"})
-        lines = self.python(*self.connector_statements("")[:2], "import kvctrl_lmcache; kvctrl_lmcache._repaired.add('connector')",
+        lines = self.python(*self.connector_statements("")[:2],
+                            "from kvctrl_lmcache import _activation; _activation._reached = _activation.When.CONNECTOR",
                             "KVConnectorFactory.create_connector('LMCacheConnectorV1')",
                             "from lmcache.integration.vllm.vllm_v1_adapter import NAME; print(NAME)")
         self.assertEqual(lines, ["lmcache.inprocess.integration.vllm.vllm_v1_adapter"])

@@ -18,8 +18,7 @@ class MetricsTest(unittest.TestCase):
         # The value of each series, by its short name and its labels, of which the first is the engine's number.
         self.values: dict[tuple[str, ...], float] = collections.defaultdict(float)
         self.connector = cast(Any, type("Connector", (), {}))
-        module: Any = SimpleNamespace(Connector=self.connector)
-        _metrics.attach("Connector", module)
+        _metrics.attach(self.connector)
 
         self.factory = mock.Mock(_registry={})
         factory_module = SimpleNamespace(KVConnectorFactory=self.factory)

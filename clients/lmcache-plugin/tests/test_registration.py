@@ -24,7 +24,7 @@ class Worker:
         self.ids.add(_registration.create_message(lambda kvctrl_registration: kvctrl_registration))
         outcome = self.outcomes.pop(0)
         if outcome == "stopped":
-            _departure._departed.add(self)  # type: ignore[arg-type]
+            _departure._departed.add(self)
         if outcome == "accepted":
             self.process(None)
         elif outcome != "refused":

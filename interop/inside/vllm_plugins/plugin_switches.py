@@ -21,7 +21,7 @@ def switched(name: str, repaired: Callable[..., Any], original: Callable[..., An
 
 def install() -> None:
     """Adds a switch to every repair. It must be called before the engine is created."""
-    from kvctrl_lmcache import _connector, _failed_loads, _hooks, _repairs
+    from kvctrl_lmcache import _connector, _failed_loads, _hooks, _patches
     from kvctrl_lmcache._gpu import _layers
     from kvctrl_lmcache._moves import _compatibility
     from kvctrl_lmcache._peers import _peer
@@ -32,8 +32,8 @@ def install() -> None:
         name = getattr(wrapper, "func", wrapper).__name__  # A functools.partial has its function in func.
         return switched(name, _hooks.wrap(original, wrapper), original)
 
-    # Most repairs wrap a function of LMCache or vLLM, and are installed through _repairs.wrap.
-    _repairs.wrap = wrap
+    # Most repairs wrap a function of LMCache or vLLM, and are installed through _patches.wrap.
+    _patches.wrap = wrap
     _start.check = switched("check_start", _start.check, lambda _: None)
 
     # The other repairs have no original to fall back to, so each gets a substitute that does nothing useful.

@@ -17,7 +17,7 @@ from ._cache import _cpu, _lookups
 from ._failed_loads import Failures, Schedule
 from ._gpu import _layers, _self_test
 from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
-from ._sharing import _reset, _rules
+from ._sharing import _ranks, _rules
 from ._worker import _exit, _start
 
 _logger = logging.getLogger(__package__)
@@ -30,7 +30,7 @@ def init_connector_state(original: Callable[..., None], connector: Connector, *a
     _exit.watch()
     _start.check(connector)
     original(connector, *args)
-    _reset.add_connector(connector)
+    _ranks.connectors.add(connector)
 
 
 def register_kv_caches(original: Callable[..., None], connector: Connector, kv_caches: dict[str, torch.Tensor]) -> None:

@@ -20,21 +20,29 @@ def wrap(original: Callable[..., object], wrapper: Callable[..., T]) -> Callable
     return method
 
 
-def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
-    """Calls callback with a module as soon as it has been imported."""
+_callbacks: dict[str, list[Callable[[], None]]] = {}  # by module
+
+
+class _Finder:
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
+        spec = importlib.machinery.PathFinder.find_spec(name, path) if name in _callbacks else None
+        if spec and spec.loader:
+            spec.loader.exec_module = wrap(spec.loader.exec_module, _execute)  # type: ignore[method-assign]
+        return spec
+
+
+def _execute(original: Callable[[ModuleType], None], module: ModuleType) -> None:
+    original(module)
+    for callback in _callbacks[module.__name__]:
+        callback()
+
+
+def after_import(name: str, callback: Callable[[], None]) -> None:
+    """Calls callback as soon as a module has been imported."""
     if name in sys.modules:
-        callback(sys.modules[name])
+        callback()
         return
-
-    def execute(original: Callable[[ModuleType], None], module: ModuleType) -> None:
-        original(module)
-        callback(module)
-
-    class Finder:
-        def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
-            spec = importlib.machinery.PathFinder.find_spec(name, path) if fullname == name else None
-            if spec and spec.loader:
-                spec.loader.exec_module = wrap(spec.loader.exec_module, execute)  # type: ignore[method-assign]
-            return spec
-
-    sys.meta_path.insert(0, Finder())
+    if not _callbacks:
+        sys.meta_path.insert(0, _Finder)
+    _callbacks.setdefault(name, []).append(callback)

@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable
 from typing import NoReturn
 
+from . import _upstream
 from ._lmcache import Config, Engine, VllmConfig
 
 UNINSTALL = "To run without the repairs, and with the risk of wrong answers, uninstall kvctrl-lmcache"
@@ -17,6 +18,18 @@ def refuse(reason: str) -> NoReturn:
     message = f"kvctrl-lmcache: {reason}"
     _logger.error(message)  # LMCache's shutdown can abort the process before vLLM prints the error.
     raise ValueError(message)
+
+
+def unsupported_release() -> str | None:
+    """Returns the reason why the plugin cannot repair the installed LMCache, and the way out."""
+    version = _upstream.version("lmcache")
+    if version != _upstream.installed().lmcache:
+        pairs = ", or ".join(f"LMCache {release.lmcache} with vLLM {release.vllm[0]}" for release in _upstream.RELEASES)
+        return f"the plugin cannot repair the installed version of LMCache ({version}). Install {pairs}. {UNINSTALL}"
+    if _upstream.version("lmcache_inprocess") != "none":
+        return (f"the package lmcache_inprocess has replaced the files of LMCache {version}, so the plugin cannot repair them. "
+                f"Uninstall it, and reinstall LMCache. {UNINSTALL}")
+    return None
 
 
 def uses_lmcache(connector: type) -> bool:

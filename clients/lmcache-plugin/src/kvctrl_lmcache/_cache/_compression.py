@@ -5,12 +5,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
-from lmcache import torch_dev
 
-from .._lmcache import CPU, DISK, Codec, Engine, Entry, Key, Tokens
+from .. import _upstream
+from .._lmcache import CPU, DISK, Deserializer, Engine, Entry, Key, Serializer, Tokens
 from . import _cpu, _pins
 
-CreateSerde = Callable[..., tuple[Codec, Codec]]
+CreateSerde = Callable[..., tuple[Serializer, Deserializer]]
+
+torch_dev = _upstream.get("torch_dev")
 
 
 @dataclass

@@ -4,21 +4,16 @@ vLLM looks a request up, loads its chunks when it is scheduled, and then unpins 
 them, so it finds them in the same locations whatever commands have done to the cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 from weakref import WeakKeyDictionary
 
-from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Entry, Key, StorageManager, Tokens
+from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Entry, Key, StorageManager, Tensor, Tokens
 from . import _cpu, _pins
 from ._eviction_holds import hold_file, hold_page
 from ._promised_chunks import Promise, Promises
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 T = TypeVar("T")
 Chunk = tuple[Key, int, int]  # with its first token and its end

@@ -7,10 +7,11 @@ and one for the values. LMCache's kernel expects the chunk to consist of such ro
 from collections.abc import Callable
 
 import torch
-from lmcache.lmcache_native import EngineKVFormat
 
-TOKEN_MAJOR = EngineKVFormat.NL_X_NB_BS_NH_CS  # vLLM's layouts LBNHC and BLNHC
-HEAD_MAJOR = EngineKVFormat.NL_X_NB_NH_BS_CS  # LBHNC and BLHNC
+from .. import _upstream
+
+TOKEN_MAJOR = _upstream.get("EngineKVFormat.NL_X_NB_BS_NH_CS")  # vLLM's layouts LBNHC and BLNHC
+HEAD_MAJOR = _upstream.get("EngineKVFormat.NL_X_NB_NH_BS_CS")  # LBHNC and BLHNC
 
 
 def transfer(original: Callable[..., None], chunk: torch.Tensor, layer_addresses: torch.Tensor, slots: torch.Tensor, device: torch.device,

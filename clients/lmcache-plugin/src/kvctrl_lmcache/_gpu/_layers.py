@@ -1,19 +1,12 @@
 """Refuses to start an engine whose KV cache in-process LMCache would corrupt, or crash on."""
 
-from __future__ import annotations
-
-import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
-from .._lmcache import CacheLayout, Connector, Engine, LayerSpec, VllmConnector
-
-if TYPE_CHECKING:
-    from torch import Tensor
+from .. import _refusals
+from .._lmcache import CacheLayout, Connector, Engine, LayerSpec, Tensor, VllmConnector
 
 ALTERNATIVE = "Use LMCache's MP mode (LMCacheMPConnector), or remove --kv-transfer-config"
-
-_logger = logging.getLogger(__package__)
 
 
 def check(connector: Connector, engine: Engine, caches: Mapping[str, Tensor]) -> None:
@@ -23,9 +16,7 @@ def check(connector: Connector, engine: Engine, caches: Mapping[str, Tensor]) ->
 
 
 def refuse(reason: str) -> NoReturn:
-    message = f"kvctrl-lmcache: in-process LMCache cannot serve this engine: {reason}."
-    _logger.error(message)  # LMCache's shutdown can abort the process before vLLM prints the error.
-    raise ValueError(message)
+    _refusals.refuse(f"in-process LMCache cannot serve this engine: {reason}.")
 
 
 def specs(connector: VllmConnector) -> dict[str, LayerSpec]:

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 
 import torch
-from lmcache.v1.memory_management import MemoryFormat
 
+from .. import _upstream
 from .._lmcache import Engine, GPUConnector
 from . import _layers
 
@@ -90,7 +90,7 @@ def _round_trip(engine: Engine, caches: Sequence[torch.Tensor], sources: torch.T
     layers, planes, chunk_size, heads, head_size = engine.metadata.kv_shape
     starts = list(range(0, len(sources), chunk_size))
     ends = [*starts[1:], len(sources)]
-    memory_format = MemoryFormat.KV_MLA_FMT if engine.metadata.use_mla else MemoryFormat.KV_2LTD
+    memory_format = _upstream.get("MemoryFormat.KV_MLA_FMT" if engine.metadata.use_mla else "MemoryFormat.KV_2LTD")
     chunks = []
     for start, end in zip(starts, ends):
         tensor = torch.zeros(planes, layers, end - start, heads * head_size, dtype=engine.metadata.kv_dtype, device="cpu",

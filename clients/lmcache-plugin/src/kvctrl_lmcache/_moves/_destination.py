@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from types import ModuleType
 
 import msgspec
-from lmcache.utils import CacheEngineKey
 
+from .. import _upstream
 from .._cache import _cpu
 from .._lmcache import Entry, GetRequest, P2PBackend, PutRequest
 from .._peers import _links
@@ -19,6 +19,7 @@ from . import _compatibility, _transfer
 PROBE_SECONDS = 10.0  # It is well below the time for which the source waits by default.
 
 _logger = logging.getLogger(__package__)
+_parse_key = _upstream.get("CacheEngineKey.from_string")
 
 
 async def receive(protocol: ModuleType, _original: object, p2p: P2PBackend, request: PutRequest) -> object:
@@ -42,7 +43,7 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
         raise RuntimeError("its CPU cache is disabled")
     if not p2p.transfer_channel.remote_xfer_handler_exists(request.sender_id):
         raise RuntimeError("it has restarted since the source connected; copy a prompt in the other direction first")
-    keys = [CacheEngineKey.from_string(key) for key in request.keys]
+    keys = [_parse_key(key) for key in request.keys]
     _compatibility.check_move(p2p.lmcache_worker.lmcache_engine, request.kvctrl_source, keys[0], request.offsets)
     present = [_cpu.acquire(cpu, key) for key in keys]  # held, so that the new chunks do not evict them
     missing = [i for i, page in enumerate(present) if page is None]
@@ -81,7 +82,7 @@ async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[obj
     cpu = p2p.local_cpu_backend
     if not p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
         return await original(p2p, request)  # It asks for a handshake.
-    pages = _cpu.acquire_prefix(cpu, [CacheEngineKey.from_string(key) for key in request.keys])
+    pages = _cpu.acquire_prefix(cpu, [_parse_key(key) for key in request.keys])
     if not pages:
         return msgspec.to_builtins(protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)) | _compatibility.CAPABILITIES
     try:

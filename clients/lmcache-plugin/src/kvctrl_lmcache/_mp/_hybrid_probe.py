@@ -12,16 +12,13 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 from weakref import WeakKeyDictionary
 
-from .._lmcache import MPWorkerAdapter
+from .._lmcache import MPWorkerAdapter, Tensor
 from .._refusals import refuse
 from .._sharing import _rules, _scope
 from . import _recovery
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 STORE_SECONDS = 30  # A full server stores nothing until its next eviction.
 _RETRY_SECONDS = 0.25
@@ -35,7 +32,7 @@ _left: WeakKeyDictionary[MPWorkerAdapter, float] = WeakKeyDictionary()
 
 
 def probe_server(create_key: Callable[..., object], use_device: Callable[[object], AbstractContextManager[object]],
-                 original: Callable[..., object], adapter: MPWorkerAdapter, kv_caches: Mapping[str, "Tensor"]) -> object:
+                 original: Callable[..., object], adapter: MPWorkerAdapter, kv_caches: Mapping[str, Tensor]) -> object:
     """A refusal stops a starting engine. A running one bypasses the server, and tries to register again at each heartbeat."""
     if {group.recurrent_state for group in adapter.engine_group_infos} != {False, True}:
         return original(adapter, kv_caches)

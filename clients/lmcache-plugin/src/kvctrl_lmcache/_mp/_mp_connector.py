@@ -4,15 +4,13 @@ The connector reports the end of a request's stores even if it has none. If the 
 client gives up or the load fails, vLLM frees its blocks at the first of the two reports, and crashes at the second.
 """
 
-import logging
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 
 from .. import _request_fields
 from .._lmcache import CacheLayout, LayerSpec, MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
+from .._refusals import refuse
 from .._sharing import _generations, _rules, _scope
-
-_logger = logging.getLogger(__package__)
 
 _loading: set[str] = set()  # the requests that have ended before their loads
 
@@ -30,11 +28,9 @@ def apply_kv_cache_group_edits(is_scratch: Callable[[LayerSpec], bool], original
             shape: Sequence[int] = getattr(caches.get(name), "shape", ())  # blocks, heads, tokens, values
             if len(shape) == 4 and (parts := shape[0] // layout.num_blocks) > 1:
                 size = group.kv_cache_spec.block_size
-                message = (f"kvctrl-lmcache: an MP server cannot serve this engine: vLLM splits each block of {size} tokens into blocks "
-                           f"of {size // parts} for the attention backend of {name}, so the server would copy the wrong ones. "
-                           "Reduce --block-size, or choose another --attention-backend.")
-                _logger.error(message)
-                raise ValueError(message)
+                refuse(f"an MP server cannot serve this engine: vLLM splits each block of {size} tokens into blocks of {size // parts} for the "
+                       f"attention backend of {name}, so the server would copy the wrong ones. "
+                       "Reduce --block-size, or choose another --attention-backend.")
     return caches
 
 

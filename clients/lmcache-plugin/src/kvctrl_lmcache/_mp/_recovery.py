@@ -137,6 +137,6 @@ def run_heartbeat(original: Callable[..., object], heartbeat: MPHeartbeat) -> ob
     return summary
 
 
-def close_context(context: MPTransferContext) -> None:
+def close_context(_original: object, context: MPTransferContext) -> None:
     """A registration replaces the context while a step may be using it. LMCache would also drop its device, and crash that step."""
     context._mark_closed()

@@ -7,11 +7,11 @@ results of a step, as the statistics of a KV connector. Engines that do not read
 from __future__ import annotations
 
 import collections
-import importlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from types import ModuleType
 from typing import Any
+
+from .. import _upstream
 
 HIT, MISS, REFUSED, TIMEOUT, FAILED = RESULTS = "hit", "miss", "refused", "timeout", "failed"
 STARTED, LOOKUP_FAILED = "started", "lookup_failed"  # The first only makes the metrics appear.
@@ -87,11 +87,8 @@ class Exporter:
                 failures.inc()
 
 
-def attach(name: str, module: ModuleType) -> None:
+def attach(connector: Any) -> None:
     """Gives a connector class vLLM's three methods for statistics. The API server needs them too, although it creates no connector."""
-    connector = getattr(module, name, None)
-    if connector is None or "get_kv_connector_stats" in vars(connector):
-        return
     connector.get_kv_connector_stats = staticmethod(take)
     connector.build_kv_connector_stats = staticmethod(lambda data=None: Stats(list(data["events"]) if data else []))
     connector.build_prom_metrics = staticmethod(lambda *args: _create_exporter(connector, *args))
@@ -99,7 +96,7 @@ def attach(name: str, module: ModuleType) -> None:
 
 def _create_exporter(connector: type, *args: Any) -> Exporter:
     # MultiConnector looks up the class behind each of its statistics by name, and fails on one that was loaded by its module path.
-    factory = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.factory").KVConnectorFactory
+    factory = _upstream.get("KVConnectorFactory")
     if connector.__name__ not in factory._registry:
         factory.register_connector(connector.__name__, connector.__module__, connector.__name__)
     return Exporter(*args)

@@ -1,6 +1,5 @@
 """Works around NIXL and UCX for the P2P backend's agent. Other agents, such as that of vLLM's NIXL connector, keep their defaults."""
 
-import importlib
 import importlib.util
 import ipaddress
 import os
@@ -10,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from .. import _upstream
 from .._lmcache import Agent
 
 # Events wake NIXL's progress thread at once. It also wakes after this delay, in case UCX has missed one.
@@ -37,7 +37,7 @@ def create_backend(original: Callable[..., None], *args: object, **kwargs: objec
 @contextmanager
 def _sleeping_progress_thread() -> Iterator[None]:
     """NIXL's Python API always sets the delay to 0, which makes the thread spin."""
-    bindings: Any = importlib.import_module("nixl._api").nixlBind
+    bindings = _upstream.get("nixlBind")
     original = bindings.nixlAgent
 
     def create_agent(name: str, config: Any) -> object:

@@ -10,6 +10,7 @@ import msgspec
 import zmq
 import zmq.asyncio
 
+from .. import _upstream
 from .._lmcache import P2PBackend, TransferChannel
 from . import _handshake
 from ._network import Message
@@ -55,6 +56,10 @@ class Network:
     async def shake_hands(self, peer: str, link: str) -> str:
         response = await self._p2p.transfer_channel.async_lazy_init_peer_connection(link, link, peer, self._protocol.P2PInitSideMsg())
         return response.peer_lookup_url
+
+
+def create_network(p2p: P2PBackend) -> Network:
+    return Network(_upstream.get("p2p"), p2p)
 
 
 async def initiate_handshake(protocol: ModuleType, original: Callable[..., Awaitable[object]], channel: TransferChannel, local_id: str,

@@ -8,13 +8,13 @@ For an adapter from the Hub, the ranks would fetch the latest commit at every re
 """
 
 import copy
-import importlib
 import logging
 import os
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from .. import _upstream
 from .._lmcache import Adapter, RankWorker
 from . import _digests, _weights
 
@@ -144,7 +144,7 @@ class Adapters:
 
 def _download(adapter: Adapter) -> str:
     """Returns the directory of an adapter, whose path can also name a repository of the Hub."""
-    return str(importlib.import_module("vllm.lora.utils").get_adapter_absolute_path(adapter.lora_path))
+    return str(_upstream.get("get_adapter_absolute_path")(adapter.lora_path))
 
 
 def _locate(adapter: Adapter, engine: Listener) -> str:

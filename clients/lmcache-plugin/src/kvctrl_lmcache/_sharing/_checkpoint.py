@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
+from .. import _upstream
 from .._cache import _lookups
 from .._lmcache import VllmConfig
 from . import _digests
@@ -95,7 +96,7 @@ def uses_mp_server(config: VllmConfig) -> bool:
     if MP_CONNECTOR.search(_describe_connector(config)):
         return True
     try:
-        factory = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.factory").KVConnectorFactory
+        factory = _upstream.get("KVConnectorFactory")
         return any(MP_CONNECTOR.search(kind.__name__) for kind in factory.get_connector_class(config.kv_transfer_config).__mro__)
     except Exception:  # vLLM reports a connector that it cannot find.
         return False

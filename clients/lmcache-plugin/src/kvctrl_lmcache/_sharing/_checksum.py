@@ -1,17 +1,12 @@
 """Computes a checksum of every value in a rank's weights, on the device that holds them, and without a copy of any whole weight."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
-from .._lmcache import Model
-
-if TYPE_CHECKING:
-    from torch import Tensor
+from .. import _upstream
+from .._lmcache import Model, Tensor
 
 # These buffers come from the checkpoint, such as the scales of an FP8 cache. Others can change while the engine runs.
 LOADED_BUFFERS = "k_scale", "v_scale", ".layer_scalar", ".e_score_correction_bias", ".expert_bias", ".router_bias"
@@ -52,8 +47,8 @@ def _wrapped_experts(model: Model) -> list[Tensor]:
 
 def _offloaded_parameters() -> dict[int, Tensor]:
     """Returns their values by their IDs. With --offload-group-size, the parameters themselves are buffers that several layers share."""
-    package = sys.modules.get("vllm.model_executor.offloader.base")
-    layers = getattr(package.get_offloader(), "module_offloaders", ()) if package else ()
+    is_imported = _upstream.module_of("get_offloader") in sys.modules
+    layers = getattr(_upstream.get("get_offloader")(), "module_offloaders", ()) if is_imported else ()
     return {id(offloader._param): offloader._cpu_storage for layer in layers for offloader in layer._param_offloaders.values()}
 
 

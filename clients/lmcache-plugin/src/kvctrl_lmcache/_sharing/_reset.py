@@ -10,14 +10,12 @@ import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from types import ModuleType
 from weakref import WeakKeyDictionary
 
 from .._cache import _lookups
-from .._hooks import after_import, wrap
-from .._lmcache import Adapter, CacheLayout, Connector, EmbeddingClient, EngineCore, Executor, RankWorker, Request
+from .._lmcache import Adapter, CacheLayout, EmbeddingClient, EngineCore, Executor, Request
 from .._worker import _exit, _nodes
-from . import _adapters, _checkpoint, _ranks
+from . import _checkpoint, _ranks
 from ._tracker import Tracker, ask_ranks
 
 # The beginnings of the methods after which no checksum is needed. vLLM 0.36 calls has_incomplete_weight_update to see if it is ready.
@@ -28,26 +26,6 @@ _logger = logging.getLogger(__package__)
 _is_pausing: ContextVar[bool] = ContextVar("is_pausing", default=False)
 _is_waking_weights: ContextVar[bool] = ContextVar("is_waking_weights", default=False)
 _trackers: WeakKeyDictionary[Executor, Tracker] = WeakKeyDictionary()  # Other engines of the process may have no LMCache.
-
-
-def watch_start() -> None:
-    """Hooks into the steps of a start that precede the connector, and so the repairs. They change nothing in an engine without LMCache."""
-
-    def hook(owner: str, name: str, wrapper: Callable[..., object], module: ModuleType) -> None:
-        if original := getattr(getattr(module, owner, None), name, None):
-            setattr(getattr(module, owner), name, wrap(original, wrapper))
-
-    loaders = "vllm.model_executor.model_loader"
-    after_import(f"{loaders}.base_loader", partial(hook, "BaseModelLoader", "load_model", _checkpoint.load_model))
-    after_import(f"{loaders}.default_loader", partial(hook, "DefaultModelLoader", "_prepare_weights", _checkpoint.prepare_weights))
-    after_import(f"{loaders}.runai_streamer_loader", partial(hook, "RunaiModelStreamerLoader", "_prepare_weights", _checkpoint.prepare_weights))
-    after_import("vllm.lora.worker_manager", partial(hook, "WorkerLoRAManager", "_load_adapter", _adapters.load_adapter))
-    after_import("vllm.v1.executor.abstract", partial(hook, "Executor", "initialize_from_config", initialize_from_config))
-    after_import("vllm.v1.engine.core_client", partial(hook, "InprocClient", "__init__", embed))
-
-
-def add_connector(connector: Connector) -> None:
-    _ranks.connectors.add(connector)
 
 
 def initialize_from_config(original: Callable[..., None], executor: Executor, layouts: list[CacheLayout]) -> None:
@@ -66,11 +44,7 @@ def init_kv_output_aggregator(original: Callable[..., None], executor: Executor,
     _trackers[executor].measure(executor)  # for moves
     _trackers[executor].start(executor)
     _exit.mark_started()
-    ask_ranks(executor, mark_started)
-
-
-def mark_started(_worker: RankWorker) -> None:
-    _exit.mark_started()
+    ask_ranks(executor, _exit.mark_started)
 
 
 def embed(original: Callable[..., None], client: EmbeddingClient, *args: object, **kwargs: object) -> None:

@@ -16,10 +16,10 @@
 import contextlib
 import copy
 import dataclasses
-import importlib
 from collections.abc import Callable, Iterator
 from weakref import WeakKeyDictionary
 
+from .. import _upstream
 from .._gpu import _layers
 from .._hooks import wrap
 from .._lmcache import (
@@ -120,7 +120,7 @@ def _can_resume(connector: VllmConnector) -> bool:
 
 def _is_disabled_by_architecture(config: VllmConfig) -> bool:
     """Runs vLLM's hook for the model's architecture again, on a copy of the configuration that has the prefix cache on."""
-    hook = importlib.import_module("vllm.model_executor.models.config").MODELS_CONFIG_MAP.get(config.model_config.architecture)
+    hook = _upstream.get("MODELS_CONFIG_MAP").get(config.model_config.architecture)
     if hook is None:
         return False
     trial = copy.copy(config)

@@ -5,11 +5,11 @@ The basic settings are part of an engine's own keys, and the plugin of 0.15 comp
 
 import glob
 import hashlib
-import importlib
 import os
 import re
 from collections.abc import Iterable, Mapping
 
+from .. import _upstream
 from .._gpu import _layers
 from .._lmcache import CacheLayout, MediaConfig, Model, ModelConfig, VllmConfig
 from . import _digests
@@ -76,7 +76,7 @@ def _describe_layers(specs: Mapping[str, object]) -> dict[str, list[str]]:
 
 def _digest_code(model: ModelConfig, configs: Iterable[object]) -> list[str]:
     """Covers custom code, which can come from the Hub. Its classes are named [REPOSITORY--]MODULE.CLASS."""
-    read = importlib.import_module("vllm.transformers_utils.repo_utils").get_hf_file_bytes
+    read = _upstream.get("get_hf_file_bytes")
     sources: dict[tuple[str, str], bytes] = {}
 
     def add(repository: str, module: str) -> None:
@@ -104,4 +104,4 @@ def _media_settings(media: MediaConfig | None) -> object:
 
 def read_json(name: str, model: str, revision: str | None) -> object:
     """Returns a file's contents, because the loaded configuration also depends on the release of Transformers."""
-    return importlib.import_module("vllm.transformers_utils.repo_utils").get_hf_file_to_dict(name, model, revision)
+    return _upstream.get("get_hf_file_to_dict")(name, model, revision)

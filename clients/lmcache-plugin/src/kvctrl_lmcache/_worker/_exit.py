@@ -29,7 +29,7 @@ def watch() -> None:
     threading._register_atexit(_on_exit)  # type: ignore[attr-defined]  # The module atexit would wait for those threads first.
 
 
-def mark_started() -> None:
+def mark_started(_worker: object = None) -> None:
     _has_started.set()
 
 

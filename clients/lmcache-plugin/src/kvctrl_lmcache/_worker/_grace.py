@@ -4,30 +4,20 @@ With the default of --shutdown-timeout, vLLM's API server sends SIGKILL to its e
 connector is ever shut down. This repair runs in the API server, which does not import LMCache.
 """
 
-import functools
 from collections.abc import Callable, Mapping
-from types import ModuleType
 from typing import Any
 
-from .._hooks import wrap
+from .. import _activation
+from .._patches import When
 
-MODULE = "vllm.v1.engine.utils"
 GRACE_SECONDS = 5.0  # what vLLM allows if it has no timeout at all
 
 
-def watch(module: ModuleType) -> None:
-    """Applies the repair when vLLM starts the processes of an engine with in-process LMCache."""
-    manager = getattr(module, "CoreEngineProcManager", None)
-    if manager is None or not hasattr(module, "shutdown"):
-        return
-
-    def create(original: Callable[..., None], *args: object, **kwargs: object) -> None:
-        transfer = getattr(kwargs.get("vllm_config"), "kv_transfer_config", None)
-        if transfer and _is_in_process(vars(transfer)):
-            _repair(module)
-        original(*args, **kwargs)
-
-    manager.__init__ = wrap(manager.__init__, create)
+def launch(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+    transfer = getattr(kwargs.get("vllm_config"), "kv_transfer_config", None)
+    if transfer and _is_in_process(vars(transfer)):
+        _activation.reach(When.LAUNCH)
+    original(*args, **kwargs)
 
 
 def _is_in_process(transfer: Mapping[str, Any]) -> bool:
@@ -36,10 +26,5 @@ def _is_in_process(transfer: Mapping[str, Any]) -> bool:
     return str(transfer.get("kv_connector")).startswith("LMCacheConnectorV1") or any(map(_is_in_process, inner))
 
 
-@functools.cache
-def _repair(module: ModuleType) -> None:
-    module.shutdown = wrap(module.shutdown, _shutdown)  # type: ignore[attr-defined]
-
-
-def _shutdown(original: Callable[..., None], processes: object, timeout: float | None = None) -> None:
+def shutdown(original: Callable[..., None], processes: object, timeout: float | None = None) -> None:
     original(processes, timeout=GRACE_SECONDS if timeout == 0 else timeout)

@@ -5,19 +5,17 @@ engine starts, the scheduler tries those sockets. Only the ranks that it cannot 
 placed them.
 """
 
-import importlib
-import logging
 import queue
 import socket
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import NamedTuple
 
+from .. import _upstream
 from .._lmcache import Engine, Executor, LookupReceiver, LookupSender, LookupSocket, LookupTarget, Metadata, RankWorker
+from .._refusals import refuse
 
 CONNECT_SECONDS = 30.0
-
-_logger = logging.getLogger(__package__)
 
 
 class Address(NamedTuple):
@@ -73,10 +71,8 @@ def _check_reachable(rank: int, address: Address) -> None:
     try:
         socket.create_connection(address, CONNECT_SECONDS).close()
     except OSError as error:
-        message = (f"kvctrl-lmcache: every lookup would time out, because the scheduler cannot reach rank {rank} at {address.url()}: {error}. "
-                   "Set VLLM_HOST_IP on that machine, and allow all TCP ports between the engine's machines")
-        _logger.error(message)
-        raise ValueError(message) from error
+        refuse(f"every lookup would time out, because the scheduler cannot reach rank {rank} at {address.url()}: {error}. "
+               "Set VLLM_HOST_IP on that machine, and allow all TCP ports between the engine's machines")
 
 
 # The remaining functions run on each rank.
@@ -91,11 +87,11 @@ def listen(_worker: RankWorker, ranks: list[int]) -> dict[int, Address]:
     """If this is one of the ranks, opens a port on the address that vLLM uses between its machines."""
     addresses = {}
     for rank in _own_ranks.intersection(ranks):
-        host = importlib.import_module("vllm.utils.network_utils").get_ip()
+        host = _upstream.get("get_ip")()
         port: Future[int] = Future()
         _binds.put((host, port))
         addresses[rank] = Address(host, port.result(CONNECT_SECONDS))
-        importlib.import_module("lmcache.logging").init_logger(__name__).info("rank %d takes its lookups at %s", rank, addresses[rank].url())
+        _upstream.get("init_logger")(__name__).info("rank %d takes its lookups at %s", rank, addresses[rank].url())
     return addresses
 
 
