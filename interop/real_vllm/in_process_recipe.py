@@ -27,13 +27,10 @@ class Recipe:
     def __init__(self, page_path: str = PAGE) -> None:
         self._page = Page(page_path)
 
-    def pairs(self) -> dict[str, list[list[str]]]:
-        """Returns each supported pair by vLLM's minor version, such as 0.33, as the packages of each pip command.
-
-        The recommended pair is first.
-        """
-        return {match[2]: [command.split() for command in match[1].split(" && pip install ")]
-                for match in re.finditer(r"pip install (vllm==(\d+\.\d+)[^`#\n]*)", self._page.text)}
+    def pairs(self) -> dict[tuple[str, str], list[list[str]]]:
+        """Returns the packages of each pip command that installs a supported pair, by the versions of vLLM and LMCache."""
+        return {(match[2], match[3]): [command.split() for command in match[1].split(" && pip install ")]
+                for match in re.finditer(r"pip install (vllm==([\w.]+)[^`#\n]* lmcache==([\w.]+)[^`#\n]*)", self._page.text)}
 
     def lmcache_yaml(self, instance: str, controller: Endpoint, ports: Ports, model: Model, disk: bool) -> str:
         def rank_ports() -> str:

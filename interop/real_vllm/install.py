@@ -17,6 +17,7 @@ from real_vllm import kernels, model
 from real_vllm.in_process_recipe import PLUGIN, Recipe
 from real_vllm.manual import ROOT, Page
 from real_vllm.outputs import CheckFailed
+from real_vllm.pairs import Pair
 
 HOME = os.path.realpath(os.path.join(ROOT, ".interop"))
 MP_SERVERS_PAGE = os.path.join(ROOT, "docs", "mp", "servers.md")
@@ -53,15 +54,15 @@ class Router:
     commit: str
 
 
-def prepare(vllm: str | None, pair: str, run_dir: str) -> Installation:
+def prepare(vllm: str | None, pair: Pair, run_dir: str) -> Installation:
     """Uses the given vllm program, or else installs one of the guide's pairs. Raises CannotHave with the remedy if that fails."""
-    bin_dir = find_environment(vllm) if vllm else os.path.join(HOME, f"vllm-{pair}.0", "bin")
+    bin_dir = find_environment(vllm) if vllm else os.path.join(HOME, pair.environment, "bin")
     kvctrld = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(ROOT, "bin", "kvctrld"))
     if not os.access(kvctrld, os.X_OK):
         raise CannotHave(f"{kvctrld} does not exist or is not executable")
-    paths = [] if vllm else install_packages(os.path.dirname(bin_dir), Recipe().pairs()[pair])
+    paths = [] if vllm else install_packages(os.path.dirname(bin_dir), Recipe().pairs()[pair.vllm, pair.lmcache])
     versions = package_versions(bin_dir, "vllm", "lmcache", "vllm-router", *(["nixl"] if vllm else []))
-    plugin_path = os.path.join(run_dir, f"kvctrl-lmcache-{pair}")
+    plugin_path = os.path.join(run_dir, f"kvctrl-lmcache-{pair.name}")
     cache_dir = os.path.join(HOME, f"vllm-cache-{versions['vllm']}")
     os.makedirs(cache_dir, exist_ok=True)
 

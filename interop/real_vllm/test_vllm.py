@@ -18,6 +18,7 @@ from real_vllm.manual import DOCUMENTED_NETWORK, ROOT, RecipeError
 from real_vllm.model import Model
 from real_vllm.mp_recipe import NODES, PAGE, REPLICA_HOSTS, Recipe
 from real_vllm.outputs import difference
+from real_vllm.pairs import PAIRS
 from real_vllm.predictions import EXACT, LAST_BLOCK, P2P_HIT, WRONG, Prediction, Sample
 
 
@@ -72,8 +73,8 @@ class InProcessRecipeTest(unittest.TestCase):
 
     def test_every_page_installs_a_tested_pair(self):
         pairs = self.recipe.pairs()
-        self.assertEqual(list(pairs), ["0.33", "0.36", "0.32"])
-        self.assertEqual([commands[-1][-1] for commands in pairs.values()], 3 * [in_process_recipe.PLUGIN])
+        self.assertEqual(list(pairs), [(pair.vllm, pair.lmcache) for pair in PAIRS])
+        self.assertEqual([commands[-1][-1] for commands in pairs.values()], len(PAIRS) * [in_process_recipe.PLUGIN])
         for page in Path(ROOT, "docs").rglob("*.md"):
             text = page.read_text()
             for packages in re.findall(r"pip install (vllm==[^`#\n]*)", text):

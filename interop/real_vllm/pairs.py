@@ -1,0 +1,21 @@
+"""The pairs of vLLM and LMCache that the manual supports."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Pair:
+    """docs/in-process.md has the commands that install it."""
+
+    name: str  # for --pair
+    vllm: str
+    lmcache: str
+    environment: str  # its directory in .interop
+
+
+# The first is the recommended one.
+PAIRS = (
+    Pair("0.33", vllm="0.33.0", lmcache="0.5.7.post1", environment="vllm-0.33.0"),
+    Pair("0.36", vllm="0.36.0", lmcache="0.5.7.post1", environment="vllm-0.36.0"),
+    Pair("0.32", vllm="0.32.0", lmcache="0.5.6", environment="vllm-0.32.0"),
+)

@@ -1,0 +1,205 @@
+"""The parts of run_vllm.py. To add one, add its record to PARTS."""
+
+import json
+import os
+import subprocess
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import release
+from engine import INSIDE
+from real_vllm import hashing, install, kernels, model, peers, peers_example, routing
+from real_vllm.apis import APIsTest
+from real_vllm.busy import BusyTest
+from real_vllm.copies import CopiesTest
+from real_vllm.deployment import DeploymentTest
+from real_vllm.disks import DisksTest
+from real_vllm.fences import FenceTest
+from real_vllm.in_process import InProcessTest
+from real_vllm.in_process_fixture import InProcessFixture
+from real_vllm.install import Installation
+from real_vllm.launcher import Launcher
+from real_vllm.manual import ROOT
+from real_vllm.models import ModelsTest
+from real_vllm.mp import MPTest
+from real_vllm.mp_fixture import MPFixture
+from real_vllm.mp_restarts import MPRestartsTest
+from real_vllm.mp_sharing import MPSharingTest
+from real_vllm.mp_variants import MPVariantsTest
+from real_vllm.nodes import NodesTest
+from real_vllm.outputs import CheckFailed
+from real_vllm.round_robin import RoundRobinTest
+from real_vllm.setups import SetupsTest
+from real_vllm.sharing import SharingTest
+from real_vllm.starts import StartsTest
+from real_vllm.tenants import TenantsTest
+from real_vllm.verify import VerifyTest
+
+Check = Callable[[Installation], str | None]  # It returns what is in a part's way, if anything.
+
+
+@dataclass(frozen=True)
+class Job:
+    """What a part gets."""
+
+    launcher: Launcher
+    seed: int
+    steps: Sequence[str]
+    output: str | None
+    router: install.Router | None
+
+    @property
+    def model(self) -> model.Model:
+        return model.Model(self.launcher.installation.truncated_model)
+
+    def required_router(self) -> install.Router:
+        assert self.router is not None
+        return self.router
+
+
+def on_cpu(installation: Installation) -> str | None:
+    return "it needs the test plugins for CPUs" if installation.gpu else None
+
+
+def official_wheels(installation: Installation) -> str | None:
+    return "it needs the official wheels on a CPU" if installation.user_supplied else None
+
+
+def in_process_mode(installation: Installation) -> str | None:
+    return "this LMCache has no in-process mode" if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8) else None
+
+
+def mp_mode(installation: Installation) -> str | None:
+    return "this vLLM is not supported with MP servers" if release.numbers(installation.versions["vllm"]) >= (0, 34) else None
+
+
+def unmodified_engines(installation: Installation) -> str | None:
+    works = installation.gpu or release.numbers(installation.versions["vllm"]) < (0, 34)  # On a GPU, every part has the plugin.
+    return None if works else "this vLLM needs the engine plugin"
+
+
+def production_stack(_: Installation) -> str | None:
+    return None if os.environ.get("PRODUCTION_STACK") else "set PRODUCTION_STACK to a checkout of production-stack"
+
+
+def debian_machines(_: Installation) -> str | None:
+    return "Debian machines cannot be started" if subprocess.run([os.path.join(ROOT, "scripts", "need-machines.sh")]).returncode else None
+
+
+@dataclass(frozen=True)
+class Part:
+    name: str
+    summary: str
+    run: Callable[[Job], object]
+    applies_with: Sequence[Check] = (in_process_mode, on_cpu)  # Other installations leave it out.
+    prerequisites: Sequence[Check] = ()  # of this machine. With REQUIRE_TOOLS=1, a missing one is a failure.
+    prepare: Callable[[Installation], None] | None = None  # It runs while the network is still reachable.
+    steps: Sequence[str] = ()  # for --steps
+    for_all_pairs: bool = True  # Otherwise, it runs with the recommended one, unless both --only and --pair are given.
+    on_request: bool = False  # It runs only if --only names it.
+    with_plugin: bool = True
+    with_router: bool = False  # from PRODUCTION_STACK, if that is set
+    in_namespace: bool = True
+
+    def uses_plugin(self, installation: Installation) -> bool:
+        """Only on a CPU can the test plugins repair the copies of an unmodified engine."""
+        return self.with_plugin or installation.gpu
+
+
+def run_kernels(job: Job) -> None:
+    launcher = job.launcher
+    install.check_import_of_kernels(launcher.installation)
+    modules = ["test_checksum", "test_copies", *([] if mp_mode(launcher.installation) else ["test_mp_copies"])]
+    command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", *modules]
+    python_path = INSIDE + os.pathsep + launcher.env["PYTHONPATH"]
+    env = launcher.env | {"SEED": str(job.seed), "LMCACHE_LOG_LEVEL": "ERROR", "PYTHONPATH": python_path}
+    if subprocess.run(command, env=env, cwd=launcher.run_dir).returncode:
+        raise CheckFailed("LMCache's connector or kernels copy wrongly, or the checksum misses a change")
+
+
+def run_plugin(job: Job) -> None:
+    fixture = InProcessFixture(job.launcher, job.model)
+    BusyTest(fixture, job.seed).run_with_plugin()
+    FenceTest(job.launcher, fixture, job.model, job.seed + 1).run()
+
+
+def run_ranks(job: Job) -> None:
+    two_ranks = model.Model(job.launcher.installation.two_rank_model, ranks=2)
+    BusyTest(InProcessFixture(job.launcher, two_ranks, recompute=True), job.seed).run_with_two_ranks()
+
+
+def prepare_peers(installation: Installation) -> None:
+    install.unpack_released_plugins(installation)
+    kernels.download(os.path.join(installation.bin_dir, "python3"), installation.versions["lmcache"], peers_example.DIRECTORY)
+
+
+def run_routing(job: Job) -> None:
+    installation = job.launcher.installation
+    full = model.Model(installation.full_model, model.LAYERS, "bfloat16")
+    results, failures = routing.run(MPFixture(job.launcher, full if job.output else job.model), job.seed)
+    if job.output:
+        versions = ", ".join(f"{package} {version}" for package, version in installation.versions.items())
+        with open(job.output, "w") as file:
+            json.dump({"model": model.NAME, "versions": versions, **results}, file, indent=1)
+    if failures:
+        raise CheckFailed("\n".join(failures))
+
+
+PARTS = (
+    Part("kernels", "the repair of the copies, both modes' copy kernels in every layout, and the checksum of the weights, without an engine",
+         run_kernels, applies_with=(official_wheels, in_process_mode)),
+    Part("copies", "that repair and the plugin's self-test in real engines",
+         lambda job: CopiesTest(job.launcher, job.seed).run(), applies_with=(official_wheels, in_process_mode)),
+    Part("in-process", "docs/in-process.md: the model's outputs across the five operations",
+         lambda job: InProcessTest(InProcessFixture(job.launcher, job.model), job.seed).run(),
+         applies_with=(in_process_mode, unmodified_engines), with_plugin=False),
+    Part("busy", "the same page: commands on unmodified engines that are serving requests, with unsafe-commands",
+         lambda job: BusyTest(InProcessFixture(job.launcher, job.model, settings=["unsafe-commands=true"]), job.seed).run_unmodified(),
+         applies_with=(in_process_mode, unmodified_engines, on_cpu), with_plugin=False),
+    Part("plugin", "the same with kvctrl-lmcache, and failed loads, aborts, preemptions, full syncs, pins that end and stray commands",
+         run_plugin),
+    Part("ranks", "the plugin on engines with two ranks",
+         run_ranks),
+    Part("sharing", "the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not",
+         lambda job: SharingTest(job.launcher, job.seed).run()),
+    Part("setups", "the plugin with other models, data-parallel ranks and odd request fields",
+         lambda job: SetupsTest(job.launcher, job.seed).run()),
+    Part("starts", "the plugin after mistakes in lmcache.yaml, and while kvctrl or a remote store is down",
+         lambda job: StartsTest(job.launcher, job.seed).run()),
+    Part("peers", "reads from peers: LMCache's own example, firewalls, failures, unlike engines and several ranks",
+         lambda job: peers.PeersTest(job.launcher, job.seed).run(job.steps), prepare=prepare_peers, steps=peers.STEPS),
+    Part("nodes", "the plugin on an engine that spans two machines",
+         lambda job: NodesTest(job.launcher, job.seed).run()),
+    Part("disks", "the plugin on engines that share a disk, and its clear of the files of earlier runs",
+         lambda job: DisksTest(job.launcher, job.seed).run()),
+    Part("mp-restarts", "the plugin while MP servers restart, or drop an idle engine",
+         lambda job: MPRestartsTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
+    Part("mp-sharing", "the plugin with MP servers: adapters, new weights, restarts, a window, a slow store, split blocks and odd request fields",
+         lambda job: MPSharingTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
+    Part("mp-hybrid", "a hybrid model, on MP servers with and without --separate-object-groups",
+         lambda job: ModelsTest(job.launcher, job.seed).run_hybrid(), applies_with=(mp_mode, on_cpu)),
+    Part("mp-variants", "lookups, pins, deletes, prefetches and a purge by the served name, after an engine's settings have changed",
+         lambda job: MPVariantsTest(job.launcher, job.model, job.seed).run(), applies_with=(mp_mode,)),
+    Part("models", "the table of supported models: an engine of each family, with the table's settings",
+         lambda job: ModelsTest(job.launcher, job.seed).run(), for_all_pairs=False),
+    Part("verify", "kvctrld verify on healthy and damaged engines in both modes, and after the mistakes that users make",
+         lambda job: VerifyTest(job.launcher, job.seed).run(), for_all_pairs=False),
+    Part("round-robin", "the hit rate and the time to first token behind round robin, with and without reads from peers",
+         lambda job: RoundRobinTest(job.launcher, job.seed).run(), for_all_pairs=False),
+    Part("deployment", "the page's own commands on clean Debian machines, which needs root. Its last step needs PRODUCTION_STACK",
+         lambda job: DeploymentTest(job.launcher.installation, job.router, job.launcher.run_dir, job.seed).run(),
+         prerequisites=(debian_machines,), for_all_pairs=False, with_router=True, in_namespace=False),
+    Part("apis", "the router with completions, chats, responses and messages",
+         lambda job: APIsTest(job.launcher, job.model, job.required_router(), job.seed).run(),
+         applies_with=(in_process_mode, unmodified_engines, on_cpu), prerequisites=(production_stack,),
+         for_all_pairs=False, with_plugin=False, with_router=True),
+    Part("tenants", "the router with adapters, tenants and two models",
+         lambda job: TenantsTest(job.launcher, job.required_router(), job.seed).run(),
+         prerequisites=(production_stack,), for_all_pairs=False, with_router=True),
+    Part("mp", "docs/mp/vllm.md: the model's outputs across evictions, P2P reads, moves, drains and aborts",
+         lambda job: MPTest(MPFixture(job.launcher, job.model), job.seed).run(), applies_with=(), for_all_pairs=False),
+    Part("routing", "the same page: the predictions of POST /query, and the time to first token through vllm-router",
+         run_routing, applies_with=(), for_all_pairs=False),
+    Part("hashing", "what 10 GB of files add to a start. It needs an idle machine",
+         lambda job: hashing.run(job.launcher), for_all_pairs=False, on_request=True),
+)
