@@ -26,6 +26,7 @@ class Release:
     def __init__(self, version: str, venv: str, packages: str | None) -> None:
         self.version = version
         self.python = os.path.join(venv, "bin", "python")
+        self.home = os.path.dirname(venv)  # for the programs that are installed beside it
         # 0.5.7 moved everything that runs inside a model server, and stopped ending pins after a while.
         moved = numbers(version) >= (0, 5, 7)
         self.modules = "lmcache.inprocess.v1" if moved else "lmcache.v1"
@@ -60,7 +61,7 @@ class Release:
         venv = os.path.dirname(os.path.dirname(self.python))
         if venv.endswith("-for-0.3"):  # It has another Python, which needs other wheels.
             name += "-for-0.3"
-        home = os.path.join(os.path.dirname(venv), name)
+        home = os.path.join(self.home, name)
         _install_beside(venv, home, *packages)
         self._packages.append(home)
 

@@ -102,9 +102,8 @@ def test_fleet(run_dir: str) -> int:
 
 def run_steps(part: str, run_dir: str) -> int:
     fixture = FleetFixture(interop.ROOT, VENV, run_dir) if part == "fleet" else ManifestsFixture(interop.ROOT, run_dir)
-    interop.STEPS[part] = PARTS[part]
-    answers, error, _ = interop.run(part, fixture)
-    failures = interop.compare({part: answers}, "Kubernetes") + ([error] if error else [])
+    answers, error, _ = interop.run(part, PARTS[part], fixture)
+    failures = interop.compare(PARTS[part], {part: answers}, "Kubernetes") + ([error] if error else [])
     print("\n".join(f"FAILED {failure}" for failure in failures) or "all steps passed")
     return 1 if failures else 0
 
