@@ -5,6 +5,7 @@ import os
 import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import release
 from engine import INSIDE
@@ -106,6 +107,13 @@ class Part:
         return self.with_plugin or installation.gpu
 
 
+def run_upstream(job: Job) -> None:
+    (packages,) = Path(job.launcher.installation.bin_dir).parent.glob("lib/python*/site-packages")
+    env = os.environ | {"SITE_PACKAGES": str(packages), "LONG_TESTS": "1"}
+    if subprocess.run([os.path.join(ROOT, "scripts", "test-engine-plugin.sh"), "test_upstream"], env=env).returncode:
+        raise CheckFailed("the plugin does not match the source of this pair")
+
+
 def run_kernels(job: Job) -> None:
     launcher = job.launcher
     install.check_import_of_kernels(launcher.installation)
@@ -146,6 +154,8 @@ def run_routing(job: Job) -> None:
 
 
 PARTS = (
+    Part("upstream", "the functions that the plugin patches, and the attributes that it uses, in the pair's source",
+         run_upstream, applies_with=(official_wheels,), with_plugin=False, in_namespace=False),
     Part("kernels", "the repair of the copies, both modes' copy kernels in every layout, and the checksum of the weights, without an engine",
          run_kernels, applies_with=(official_wheels, in_process_mode)),
     Part("copies", "that repair and the plugin's self-test in real engines",
