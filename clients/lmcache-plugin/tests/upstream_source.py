@@ -73,7 +73,7 @@ class Source:
 
     def _find_module(self, name: str) -> Definition | None:
         module = self._module(name)
-        return module and Definition(module, module.tree)
+        return Definition(module, module.tree) if module else None
 
     def _member(self, owner: Definition, name: str) -> Definition | None:
         module, node = owner.module, owner.node
