@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import statistics
 import subprocess
@@ -17,10 +18,10 @@ from real_vllm.in_process_fixture import CPU, DISK
 from real_vllm.launcher import Launcher
 from real_vllm.outputs import DO_NOT_STORE, HIT, SUFFIX, CheckFailed, OutputChecker, Prompt, expect, request, reset_prefix_cache
 from real_vllm.peers_fixture import counted_reads, released_plugin_variables
-from real_vllm.peers_network import HANDSHAKE_PORT, REQUEST_PORT, Network, Node
+from real_vllm.peers_network import HANDSHAKE_PORT, REQUEST_PORT, WORKER_PORT, Network, Node
 from real_vllm.round_robin import median_with_interval
 
-STEPS = ("idle", "disk", "short_read", "previous_plugin", "bad_handshakes", "rejecting_firewall", "dropping_firewall",
+STEPS = ("idle", "disk", "short_read", "previous_plugin", "bad_handshakes", "pickles", "rejecting_firewall", "dropping_firewall",
          "reset_connections", "dropped_connections", "frozen_source")
 
 PAUSE_SECONDS = 30  # for which a rank skips a peer
@@ -29,6 +30,7 @@ CLEANUP_SECONDS = 240  # The plugin looks for departed peers once a minute.
 IDLE_SECONDS = 20
 MAX_IDLE_SHARE = 0.02  # of a core
 GLOO_THREAD = "gloo_tcp_loop"
+UNUSED_PORT = 8600
 TIMED_PAIRS = 40
 MAX_SLOWDOWN = 0.1
 ADVICE = "engines must be able to reach each other on all ports"
@@ -101,12 +103,18 @@ class FaultsTest:
     def bad_handshakes(self) -> None:
         """Undecodable messages, a handshake with the engine itself, and one that is abandoned halfway."""
         ip = self._healthy.ip
-        command = [os.path.join(self._launcher.installation.bin_dir, "python3"), os.path.join(INSIDE, "bad_handshakes.py"),
-                   f"{ip}:{HANDSHAKE_PORT}", f"{ip}:{REQUEST_PORT}"]
-        result = subprocess.run([*self._bystander.machine.enter, *command], env=self._launcher.env | {"UCX_NET_DEVICES": "eth0"},
-                                capture_output=True, text=True)
-        expect(f"exit code of bad_handshakes.py, which has printed {result.stderr[-2000:]!r}", result.returncode, 0)
+        self._run_beside_bystander("bad_handshakes.py", f"{ip}:{HANDSHAKE_PORT}", f"{ip}:{REQUEST_PORT}")
         expect("whether the log names the peer", f"refused a request of the peer {self._bystander.ip}" in self._healthy.process.log(), True)
+        self._check_sharing(self._healthy, self._bystander)
+
+    def pickles(self) -> None:
+        """A pickle that would create a file reaches each port as a request, and the engine's handshake as a response."""
+        file = os.path.join(self._launcher.run_dir, "unpickled")
+        addresses = [f"{self._healthy.ip}:{port}" for port in (HANDSHAKE_PORT, REQUEST_PORT, WORKER_PORT)]
+        prompt = self._network.held_by(self._healthy)
+        self._run_beside_bystander("pickles.py", file, *addresses, f"{self._bystander.ip}:{UNUSED_PORT}", json.dumps(prompt.tokens))
+        expect("whether the file exists", os.path.exists(file), False)
+        self._outputs.check(self._healthy.engine, prompt)
         self._check_sharing(self._healthy, self._bystander)
 
     def rejecting_firewall(self) -> None:
@@ -138,6 +146,12 @@ class FaultsTest:
                     self._check_sharing(destination, self._bystander)
             self._network.wait_holds(destination, prompt)
         self._outputs.check(destination.engine, prompt)
+
+    def _run_beside_bystander(self, script: str, *arguments: str) -> None:
+        command = [os.path.join(self._launcher.installation.bin_dir, "python3"), os.path.join(INSIDE, script), *arguments]
+        result = subprocess.run([*self._bystander.machine.enter, *command], env=self._launcher.env | {"UCX_NET_DEVICES": "eth0"},
+                                capture_output=True, text=True)
+        expect(f"exit code of {script}, which has printed {result.stderr[-2000:]!r}", result.returncode, 0)
 
     def _check_fault(self, fault: AbstractContextManager[None], begins_in_transfer: bool = False) -> None:
         """Behind a firewall that blocks only new connections, transfers may work, because UCX can reuse those that the faulty engine opens."""

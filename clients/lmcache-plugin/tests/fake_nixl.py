@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import pickle
 import uuid
 from dataclasses import dataclass
-from typing import Any
 
 
 class nixlRemoteDisconnectError(Exception):
@@ -21,6 +22,13 @@ class Descriptors:
 
     def getType(self) -> object:
         return self.kind
+
+    def __getstate__(self) -> bytes:
+        return b"nixlSerDes|" + json.dumps([self.kind, self.regions]).encode()
+
+    def __setstate__(self, state: bytes) -> None:
+        self.kind, regions = json.loads(state.partition(b"|")[2])
+        self.regions = list(map(tuple, regions))
 
 
 @dataclass(eq=False)
@@ -69,10 +77,11 @@ class Agent:
     def get_xfer_descs(self, regions: list[tuple[int, int, int]], kind: str) -> Descriptors:
         return Descriptors(kind, regions)
 
-    def get_serialized_descs(self, value: Any) -> Any:
-        return value
+    def get_serialized_descs(self, pages: object) -> bytes:
+        return pickle.dumps(pages)
 
-    deserialize_descs = get_serialized_descs
+    def deserialize_descs(self, data: bytes) -> object:
+        return pickle.loads(data)
 
     def prep_xfer_dlist(self, agent: bytes, _pages: object) -> Handle:
         self.handles.add(handle := Handle(self.endpoints[agent]))

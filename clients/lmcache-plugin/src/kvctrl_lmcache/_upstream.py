@@ -50,6 +50,7 @@ NAMES = {
     "MooncakeLookupClient": f"{_IN_PROCESS}.lookup_client.mooncake_lookup_client:MooncakeLookupClient",
     "ZmqReqRepClientTransport": f"{_IN_PROCESS}.rpc.zmq_transport:ZmqReqRepClientTransport",
     "ZmqRouterServerTransport": f"{_IN_PROCESS}.rpc.zmq_transport:ZmqRouterServerTransport",
+    "NixlAgentWrapper": f"{_IN_PROCESS}.transfer_channel.nixl_channel:NixlAgentWrapper",
     "NixlChannel": f"{_IN_PROCESS}.transfer_channel.nixl_channel:NixlChannel",
     "BatchedMessageSender": f"{_BACKENDS}.batched_message_sender:BatchedMessageSender",
     "CreateSerde": f"{_BACKENDS}.naive_serde:CreateSerde",

@@ -4,7 +4,7 @@ LMCache's own code neither reports a failure nor undoes it, and does not tell to
 """
 
 from .._lmcache import TransferChannel
-from . import _links
+from . import _descriptors, _links
 from ._network import Connection, Message
 
 SECONDS = 15.0  # for a whole handshake
@@ -24,7 +24,7 @@ async def initiate(channel: TransferChannel, connection: Connection, peer: str, 
     connection_id = links.connect(greeting["remote_meta_bytes"], peer)
     memory = await call({"type": "NixlMemRegRequest", "remote_agent_name": greeting["remote_agent_name"], "local_id": peer_link,
                          "local_xfer_dlist_bytes": _describe_pages(channel)}, "NixlMemRegResponse")
-    links.add(own_link, connection_id, agent.deserialize_descs(memory["remote_xfer_dlist_bytes"]))
+    links.add(own_link, connection_id, _descriptors.decode(channel.nixl_wrapper.xfer_descs, memory["remote_xfer_dlist_bytes"]))
     address: str = (await call({"type": "P2PInitSideMsg"}, "P2PInitSideRetMsg"))["peer_lookup_url"]
     return address
 
@@ -36,7 +36,8 @@ def respond(channel: TransferChannel, request: Message, peer: str) -> Message:
             connection_id = links.connect(request["local_meta_bytes"], peer)  # The peer only returns it in its next message.
             return {"type": "NixlInitResponse", "remote_agent_name": connection_id, "remote_meta_bytes": agent.get_agent_metadata()}
         case "NixlMemRegRequest":
-            links.add(request["local_id"], request["remote_agent_name"], agent.deserialize_descs(request["local_xfer_dlist_bytes"]))
+            pages = _descriptors.decode(channel.nixl_wrapper.xfer_descs, request["local_xfer_dlist_bytes"])
+            links.add(request["local_id"], request["remote_agent_name"], pages)
             return {"type": "NixlMemRegResponse", "remote_xfer_dlist_bytes": _describe_pages(channel)}
         case "P2PInitSideMsg":
             return {"type": "P2PInitSideRetMsg", "peer_lookup_url": channel.peer_lookup_url}
