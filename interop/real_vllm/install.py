@@ -22,8 +22,7 @@ from real_vllm.pairs import Pair
 HOME = os.path.realpath(os.path.join(ROOT, ".interop"))
 MP_SERVERS_PAGE = os.path.join(ROOT, "docs", "mp", "servers.md")
 ROUTER = "vllm-router==0.1.17"
-PLUGIN_WITHOUT_READS = "c93a852a"  # version 0.14.0
-PREVIOUS_PLUGIN = "d16c42c7"  # version 0.15.0
+PREVIOUS_PLUGIN = "2792f427"  # version 0.16.0
 SETUP_TIMEOUT_SECONDS = 1800
 
 
@@ -114,17 +113,15 @@ def install_plugin(installation: Installation) -> None:
         "--target", installation.plugin_path, os.path.join(ROOT, PLUGIN))
 
 
-def released_plugin_path(installation: Installation, commit: str) -> str:
-    return f"{installation.plugin_path}-{commit}"
+def previous_plugin_path(installation: Installation) -> str:
+    return f"{installation.plugin_path}-{PREVIOUS_PLUGIN}"
 
 
-def unpack_released_plugins(installation: Installation) -> None:
-    """Writes the packages of the previous plugin, and of the last one that could not lend its chunks."""
-    source = os.path.normpath(os.path.join(PLUGIN, "src"))
-    for commit in PREVIOUS_PLUGIN, PLUGIN_WITHOUT_READS:
-        path = released_plugin_path(installation, commit)
-        run(f"find the commit {commit}, which needs the whole history", "git", "-C", ROOT, "archive", f"--output={path}.tar", f"{commit}:{source}")
-        shutil.unpack_archive(f"{path}.tar", path)
+def unpack_previous_plugin(installation: Installation) -> None:
+    path, source = previous_plugin_path(installation), os.path.normpath(os.path.join(PLUGIN, "src"))
+    run(f"find the commit {PREVIOUS_PLUGIN}, which needs the whole history",
+        "git", "-C", ROOT, "archive", f"--output={path}.tar", f"{PREVIOUS_PLUGIN}:{source}")
+    shutil.unpack_archive(f"{path}.tar", path)
 
 
 def check_import_of_kernels(installation: Installation) -> None:

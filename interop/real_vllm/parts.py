@@ -137,7 +137,7 @@ def run_ranks(job: Job) -> None:
 
 
 def prepare_peers(installation: Installation) -> None:
-    install.unpack_released_plugins(installation)
+    install.unpack_previous_plugin(installation)
     kernels.download(os.path.join(installation.bin_dir, "python3"), installation.versions["lmcache"], peers_example.DIRECTORY)
 
 

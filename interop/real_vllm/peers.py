@@ -9,7 +9,7 @@ import time
 from collections.abc import Collection
 
 from processes import wait_until
-from real_vllm import install, peers_example, peers_faults, traffic
+from real_vllm import peers_example, peers_faults, traffic
 from real_vllm.client import call
 from real_vllm.crowd import CrowdTest
 from real_vllm.in_process_fixture import CPU, DISK
@@ -31,7 +31,7 @@ from real_vllm.outputs import (
     expect,
     request,
 )
-from real_vllm.peers_fixture import RECOVERY_SECONDS, TIMEOUT_SECONDS, PeersFixture, counted_reads, metric, reads_yaml, released_plugin_variables
+from real_vllm.peers_fixture import RECOVERY_SECONDS, TIMEOUT_SECONDS, PeersFixture, counted_reads, metric, previous_plugin_variables, reads_yaml
 from real_vllm.sharing_moves import TEST_PLUGINS
 from real_vllm.variants import PLAIN, tenant
 
@@ -239,9 +239,8 @@ class PeersTest:
         fixture = self._fixture
         b = fixture.b
         ports = f"p2p_init_ports: [{fixture.ports.take()}]\np2p_lookup_ports: [{fixture.ports.take()}]\n"
-        old = fixture.add_engine("vllm-old", yaml=ports, variables=released_plugin_variables(self._launcher, install.PLUGIN_WITHOUT_READS))
-        self._check_passed_over(old, "older than 0.15.0")
-        self._outputs.check(old, self._outputs.store(old, "later"))
+        old = fixture.add_engine("vllm-old", yaml=ports, variables=previous_plugin_variables(self._launcher))
+        fixture.check_read(b, fixture.held_by(old))
         fixture.stop_engine(old)
 
         new = fixture.add_engine("vllm-upgraded", yaml=ports)

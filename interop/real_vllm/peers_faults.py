@@ -13,11 +13,10 @@ from contextlib import AbstractContextManager
 
 from engine import INSIDE
 from processes import wait_until
-from real_vllm import install
 from real_vllm.in_process_fixture import CPU, DISK
 from real_vllm.launcher import Launcher
 from real_vllm.outputs import DO_NOT_STORE, HIT, SUFFIX, CheckFailed, OutputChecker, Prompt, expect, request, reset_prefix_cache
-from real_vllm.peers_fixture import counted_reads, released_plugin_variables
+from real_vllm.peers_fixture import counted_reads, previous_plugin_variables
 from real_vllm.peers_network import HANDSHAKE_PORT, REQUEST_PORT, WORKER_PORT, Network, Node
 from real_vllm.round_robin import median_with_interval
 
@@ -96,7 +95,7 @@ class FaultsTest:
 
     def previous_plugin(self) -> None:
         self._stop_faulty()
-        old = self._network.add("previous", released_plugin_variables(self._launcher, install.PREVIOUS_PLUGIN))
+        old = self._network.add("previous", previous_plugin_variables(self._launcher))
         self._check_sharing(self._healthy, old)
         old.process.terminate()
 

@@ -30,10 +30,10 @@ def reads_yaml() -> str:
     return Recipe().peer_reads_yaml().replace("lookup_timeout_ms: 3000", f"lookup_timeout_ms: {1000 * TIMEOUT_SECONDS}")
 
 
-def released_plugin_variables(launcher: Launcher, commit: str) -> dict[str, str]:
-    """Returns the environment of an engine with an earlier plugin, which neither fits the probes nor lets NIXL sleep."""
-    path = os.pathsep.join([install.released_plugin_path(launcher.installation, commit), launcher.env["PYTHONPATH"]])
-    return {"PYTHONPATH": path, "VLLM_PLUGINS": "kvctrl_lmcache," + TEST_PLUGINS.replace("lmcache_probes,", ""), "INTEROP_NIXL": "sleeping"}
+def previous_plugin_variables(launcher: Launcher) -> dict[str, str]:
+    """Returns the environment of an engine with the previous release's plugin, which does not fit the probes."""
+    path = os.pathsep.join([install.previous_plugin_path(launcher.installation), launcher.env["PYTHONPATH"]])
+    return {"PYTHONPATH": path, "VLLM_PLUGINS": "kvctrl_lmcache," + TEST_PLUGINS.replace("lmcache_probes,", "")}
 
 
 def counted_reads(engine: Engine, result: str) -> int:

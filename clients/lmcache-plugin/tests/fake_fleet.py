@@ -97,7 +97,6 @@ class Rank:
 
         # Tests set these to inject faults.
         self.has_plugin = True
-        self.compares_all_settings = True  # The plugin of 0.15 does not.
         self.lost_requests = 0  # This many of the next requests get no response.
         self.late_responses = 0  # This many of the next requests are served after the reader has given up.
         self.before_transfer: Callable[[], Any] = mock.AsyncMock()
@@ -185,8 +184,6 @@ class Rank:
             return {"type": "P2PErrorMsg"}
         message: Any = SimpleNamespace(**{"kvctrl_loan": "", "kvctrl_keys": [], **request})
         response: Any = await _lender.serve_loan(cast(Any, Key), mock.AsyncMock(), cast(P2PBackend, self), message)
-        if not self.compares_all_settings:
-            response.pop(_lender.COMPARES_ALL_SETTINGS, None)
         if self.late_responses:
             self.late_responses -= 1
             raise asyncio.TimeoutError
@@ -229,7 +226,6 @@ class Fleet:
         self.agents: dict[bytes, fake_nixl.Agent] = {}
         self.lookups = 0
         self.is_silent = False  # Lookups time out.
-        self.ignores_skip = False  # Like an older kvctrl, it names peers that the reader asks it to skip.
 
     def add(self, name: str, prompt: str = "", size: int = 8, checksum: str = "weights", number: int = 0,
             timeout_seconds: float = TIMEOUT_SECONDS) -> Rank:
@@ -242,9 +238,7 @@ class Fleet:
         self.lookups += 1
         if self.is_silent:
             raise asyncio.TimeoutError
-        excluded = [request["instance_id"]]
-        if not self.ignores_skip:
-            excluded += request["kvctrl_skip"].split()
+        excluded = [request["instance_id"], *request["kvctrl_skip"].split()]
         counts = [(rank.prefix(request["hashes"]), name) for name, rank in self.ranks.items() if name not in excluded]
         count, name = max(counts, key=lambda hit: hit[0], default=(0, ""))
         return {"layout_info": [[name, CPU, count, name]]}

@@ -10,7 +10,7 @@ from unittest import mock
 
 from fake_engine import Adapter, Core
 from kvctrl_lmcache._sharing import _adapters
-from kvctrl_lmcache._sharing._weights import Identity, Incompatible
+from kvctrl_lmcache._sharing._weights import Incompatible
 
 
 class AdaptersTest(unittest.TestCase):
@@ -129,7 +129,6 @@ class AdaptersTest(unittest.TestCase):
         source = self.core.last.cache.identity
         self.train("second")
         destination = Core()
-        destination.last.cache.check(Identity(source.settings, source.checksum))  # from the plugin of 0.15
         with destination.last.cache.accepting(source):
             pass
         destination.add_lora(self.adapter)

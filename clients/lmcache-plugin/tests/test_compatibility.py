@@ -93,24 +93,10 @@ class MoveTest(unittest.TestCase):
         self.assertRaisesRegex(RuntimeError, "not vLLM", move, engine(), engine(is_vllm=False))
         self.assertRaisesRegex(RuntimeError, "other settings", move, engine(is_vllm=False), engine())
 
-    def test_source_with_the_plugin_of_0_13_suits_only_other_programs(self) -> None:
-        def move_from_old(is_vllm: bool) -> None:
-            description = _compatibility.describe(engine(is_vllm=is_vllm))
-            old = {name: description[name] for name in ("model", "shape", "keys", "settings", "samples")}
-            key: Any = Key("m", 0, "half")
-            _compatibility.check_move(engine(is_vllm=is_vllm), old, key, [CHUNK])
-
-        move_from_old(is_vllm=False)
-        self.assertRaisesRegex(RuntimeError, "source has the engine plugin 0.13", move_from_old, is_vllm=True)
-
-    def test_source_names_the_plugin_of_an_older_destination(self) -> None:
+    def test_only_other_programs_move_to_an_unmodified_destination(self) -> None:
         _compatibility.check_destination(engine(), _compatibility.CAPABILITIES, "peer")
-        for response, reason in (
-            ({"kvctrl_checks_moves": True}, "has the engine plugin 0.13"),
-            ({}, "has no engine plugin"),
-        ):
-            self.assertRaisesRegex(RuntimeError, reason, _compatibility.check_destination, engine(), response, "peer")
-            _compatibility.check_destination(engine(is_vllm=False), response, "peer")
+        _compatibility.check_destination(engine(is_vllm=False), {}, "peer")
+        self.assertRaisesRegex(RuntimeError, "has no engine plugin", _compatibility.check_destination, engine(), {}, "peer")
 
     def test_other_programs_compare_their_hashes_too(self) -> None:
         with self.assertRaisesRegex(RuntimeError, "PYTHONHASHSEED"):

@@ -126,13 +126,6 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         await end_of_stores()
         self.assertEqual(self.reader.stores["remote"], "")
 
-    async def test_remote_store_gets_no_chunks_of_a_peer_that_compares_fewer_settings(self) -> None:
-        self.holder.compares_all_settings = False
-        self.reader.stores["remote"] = ""
-        self.assertEqual(await self.reader.read("abc", may_store=True), "abc")
-        await end_of_stores()
-        self.assertEqual(self.reader.stores, {DISK: "abc", "remote": ""})
-
     async def test_unreachable_peer_costs_no_pages_and_delays_one_request_after_each_pause(self) -> None:
         self.reader.store("12345678")
         self.holder.nixl_agent.rejects = True
@@ -222,12 +215,6 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await self.reader.read("abcd"), "abc")
         self.assertEqual(results(), 3 * ["refused"] + ["hit"])
 
-    async def test_older_kvctrl_that_names_a_skipped_peer_causes_a_miss(self) -> None:
-        self.fleet.ignores_skip = True
-        self.fleet.add("tuned", "abcd", checksum="tuned")
-        self.assertEqual(await self.reader.read("abcd"), "")
-        self.assertEqual(self.fleet.lookups, 2)
-
     async def test_change_of_weights_discards_a_running_read(self) -> None:
         read, gate = await self.held_read(self.reader, "abc")
         self.reader.weights.identity = _weights.Identity("settings", "tuned")
@@ -239,17 +226,15 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.fleet.add("holder", "xyz")
         self.assertEqual(await self.reader.read("xyz"), "abcxyz")
 
-    async def test_survives_one_lost_request(self) -> None:
-        self.holder.lost_requests = 1
-        self.assertEqual(await self.reader.read("abc"), "abc")
-
     async def test_late_offer_does_not_stay_lent(self) -> None:
         self.holder.late_responses = 1
+        self.assertEqual(await self.reader.read("abc"), "")
+        self.reader.reader._peers["holder"]._paused_until -= _peer.PAUSE_SECONDS
         self.assertEqual(await self.reader.read("abc"), "abc")
         self.assertEqual(self.holder.held_pages(), 0)
 
     async def test_skips_a_silent_peer_for_a_while(self) -> None:
-        self.holder.lost_requests = 2
+        self.holder.lost_requests = 1
         self.assertEqual(await self.reader.read("abc"), "")
         self.assertEqual(await self.reader.read("abc"), "")
         self.assertEqual(results(), ["timeout"])

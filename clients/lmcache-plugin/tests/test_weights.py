@@ -125,7 +125,7 @@ class IdentityTest(unittest.TestCase):
         engines = [settings(), settings(switch="attn_temperature_tuning"), media("fewer pixels"), settings(disable_sliding_window=True),
                    settings(cache={"mamba_ssm_cache_dtype": "float32"}), settings(cache={"kv_cache_dtype_skip_layers": ["0"]})]
         basic, further = zip(*engines)
-        self.assertEqual(set(basic), {"aa1ec96302d3bab5"}, "the plugin of 0.15 computes this digest")
+        self.assertEqual(set(basic), {"aa1ec96302d3bab5"}, "the previous release's plugin computes this digest")
         self.assertEqual(len({Identity(further_settings=digest).shared for digest in further}), len(engines))
 
     def test_further_settings_cover_custom_code_from_the_hub(self) -> None:
@@ -146,10 +146,10 @@ class IdentityTest(unittest.TestCase):
         with mock.patch.dict(HEADS, {"org/code": "second"}):
             self.assertEqual(before & borrowed(), set())
 
-    def test_move_compares_further_settings_if_the_source_reports_them(self) -> None:
+    def test_move_compares_further_settings(self) -> None:
         weights = _weights.Weights()
         weights.identity = Identity("s", "checksum", further_settings="own")
-        weights.check(Identity("s", "checksum"))
+        weights.check(Identity("s", "checksum", further_settings="own"))
         self.assertRaisesRegex(RuntimeError, "other settings", weights.check, Identity("s", "checksum", further_settings="other"))
 
     def test_layers_tell_the_kinds_of_parallelism_apart(self) -> None:

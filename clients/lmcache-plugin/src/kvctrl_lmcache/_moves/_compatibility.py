@@ -12,12 +12,10 @@ from collections.abc import Container, Mapping
 from .._lmcache import Engine, Key
 from .._sharing import _weights
 
-# The fields that a destination adds to its response to a probe. The first exists since 0.13, and the second since 0.14.
-CHECKS_MOVES, KEY_FORMAT = "kvctrl_checks_moves", "kvctrl_key_format"
-CAPABILITIES = {CHECKS_MOVES: True, KEY_FORMAT: 2}
+KEY_FORMAT = "kvctrl_key_format"
+CAPABILITIES = {KEY_FORMAT: 2}  # the fields that a destination adds to its response to a probe
 
-UNREPAIRED = "has no engine plugin, or one older than 0.13.0"
-OLD_KEYS = "has the engine plugin 0.13, whose keys differ from those of later versions; upgrade it"
+UNREPAIRED = "has no engine plugin"
 
 
 def describe(engine: Engine) -> dict[str, str]:
@@ -47,17 +45,16 @@ def weights_in(description: Mapping[str, str]) -> _weights.Identity:
 
 
 def check_destination(engine: Engine, response: Container[str], peer: str) -> None:
-    """Raises an error if the response to a probe shows a plugin that would accept the chunks unchecked, or give a false reason."""
+    """Raises an error if the response to a probe shows an engine that would accept the chunks unchecked."""
     if KEY_FORMAT not in response and is_repaired(engine):
-        reason = OLD_KEYS if CHECKS_MOVES in response else UNREPAIRED
         # kvctrl matches "cannot use the chunks", so do not reword it.
-        raise RuntimeError(f"the destination {peer} cannot use the chunks, because it {reason}; nothing was transferred")
+        raise RuntimeError(f"the destination {peer} cannot use the chunks, because it {UNREPAIRED}; nothing was transferred")
 
 
 def check_move(engine: Engine, source: Mapping[str, str], key: Key, lengths: list[int]) -> None:
-    """Raises an error unless the engine could use the chunks. An unmodified or outdated source sends no description."""
+    """Raises an error unless the engine could use the chunks. An unmodified source sends no description."""
     if is_repaired(engine) and KEY_FORMAT not in source:
-        _weights.refuse(f"the source {OLD_KEYS if source else UNREPAIRED}")
+        _weights.refuse(f"the source {UNREPAIRED}")
     if source:
         check_description(describe(engine), source)
     elif (key.model_name, key.dtype) != (engine.metadata.model_name, engine.metadata.kv_dtype):

@@ -16,7 +16,6 @@ from .._sharing import _weights
 LOAN_SECONDS = 30.0
 UNKNOWN_READER = "it has restarted"  # Readers match this text, and repeat their handshake.
 READER = "the reader"
-COMPARES_ALL_SETTINGS = "compares_all_settings"  # a field of an offer, since 0.16
 
 
 @dataclass(frozen=True)
@@ -53,7 +52,7 @@ def _lend(p2p: P2PBackend, link: str, reader: Mapping[str, str], keys: list[Key]
         _end(link, _loans[link].id)
     cpu = p2p.local_cpu_backend
     own = describe(p2p.lmcache_worker.lmcache_engine)
-    if own["rank"] != reader["rank"]:  # Replicas before 0.15 can name another rank.
+    if own["rank"] != reader["rank"]:  # It has taken the address of the rank that kvctrl has named.
         _weights.refuse(f"it is rank {own['rank']}, and the reader is rank {reader['rank']}")
     _compatibility.check_description(own, reader, READER)
     keys = keys[:_cpu.spare_room(cpu, len(keys))]
@@ -64,7 +63,7 @@ def _lend(p2p: P2PBackend, link: str, reader: Mapping[str, str], keys: list[Key]
     loan = _Loan(uuid.uuid4().hex, hold_for_transfer(cpu, pages))
     _loans[link] = loan
     p2p.loop.call_later(LOAN_SECONDS, _end, link, loan.id)
-    return {"loan": loan.id, "addresses": p2p.transfer_channel.get_local_mem_indices(pages), COMPARES_ALL_SETTINGS: True}
+    return {"loan": loan.id, "addresses": p2p.transfer_channel.get_local_mem_indices(pages)}
 
 
 def _end(link: str, loan_id: str) -> bool:

@@ -7,7 +7,7 @@ unusable for a while. A probe therefore precedes every transfer: it reads one by
 if it fails again. Two rules limit when a connection is closed:
 
 1. Never during a transfer or a probe, because NIXL cannot cancel them.
-2. Never while it works, because that can break the peer's end, from which plugins before 0.16 do not recover.
+2. Never while it works, because that can break the peer's end, and with it the peer's transfers.
 """
 
 import asyncio

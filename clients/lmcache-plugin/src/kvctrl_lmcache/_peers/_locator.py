@@ -7,9 +7,10 @@ from collections.abc import Iterable
 
 from .._lmcache import CPU, Key, Worker
 from . import _metrics
-from ._network import RESPONSE_SHARE, Connection, Network
+from ._network import Connection, Network
 
 PAUSE_SECONDS = 5.0
+RESPONSE_SHARE = 1 / 6  # of lookup_timeout_ms
 
 _logger = logging.getLogger(__package__)
 
@@ -27,7 +28,7 @@ class Locator:
         return time.monotonic() < self._paused_until
 
     async def find(self, keys: list[Key], skipped: Iterable[str]) -> tuple[str, int]:
-        """Returns a peer's address, and how many of the keys it has in memory. Replicas before 0.15 may name a skipped peer."""
+        """Returns a peer's address, and how many of the keys it has in memory."""
         connection = self._idle.pop() if self._idle else self._network.connect(self._worker.controller_rep_url)
         try:
             response = await connection.call({

@@ -5,8 +5,6 @@ from typing import Any, Protocol
 
 Message = Mapping[str, Any]
 
-RESPONSE_SHARE = 1 / 6  # of lookup_timeout_ms, for a response of kvctrl or an offer of a peer
-
 
 class Connection(Protocol):
     """It carries one call at a time. Messages have no IDs, so close it after an error, or the next call could get a late response."""

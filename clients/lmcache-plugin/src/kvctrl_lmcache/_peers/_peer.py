@@ -16,9 +16,10 @@ from .._lmcache import Engine, Entry, Key, P2PBackend
 from .._moves import _compatibility, _transfer
 from .._sharing import _weights
 from . import _handshake, _lender, _links, _metrics, _stores
-from ._network import RESPONSE_SHARE, Message, Network
+from ._network import Message, Network
 
 PAUSE_SECONDS = 30.0
+OFFER_SHARE = 1 / 3  # of lookup_timeout_ms
 
 _logger = logging.getLogger(__package__)
 
@@ -132,9 +133,8 @@ class Peer:
                 pages = await self._pull(offer["addresses"], need.known, holds)
             except Exception:
                 with contextlib.suppress(asyncio.TimeoutError):  # The loan then expires.
-                    await self._call({"kvctrl_loan": offer["loan"]}, self._timeout_seconds * RESPONSE_SHARE)
+                    await self._call({"kvctrl_loan": offer["loan"]}, self._timeout_seconds * OFFER_SHARE)
                 raise
-            # A peer with an older plugin answers one request at a time, and may be receiving a move.
             check_loan(await self._call({"kvctrl_loan": offer["loan"]}, self._timeout_seconds))
             if not pages:
                 return 0
@@ -142,7 +142,7 @@ class Peer:
             with _weights.of(self._cpu).accepting(identity, "the peer"):  # The weights may have changed during the transfer.
                 self._cpu.batched_submit_put_task(keys, pages)
             if need.may_store:
-                _stores.start(self._engine, identity, keys, may_share=bool(offer.get(_lender.COMPARES_ALL_SETTINGS)))
+                _stores.start(self._engine, identity, keys)
             return sum(page.get_physical_size() for page in pages)
 
     async def _pull(self, addresses: list[int], known: int, holds: contextlib.ExitStack) -> list[Entry]:
@@ -163,23 +163,17 @@ class Peer:
     async def _borrow(self, request: Message) -> Message:
         if self._request_address is None or not self._p2p.transfer_channel.remote_xfer_handler_exists(self._link):
             await self._shake_hands()
-        offer = await self._ask_for_offer(request)
+        offer = await self._call(request, self._timeout_seconds * OFFER_SHARE)
         if offer.get("refusal") == _lender.UNKNOWN_READER:
             await self._shake_hands()
-            offer = await self._ask_for_offer(request)
+            offer = await self._call(request, self._timeout_seconds * OFFER_SHARE)
         if "loan" not in offer:
-            raise Refused(offer.get("refusal", "it has no engine plugin, or one older than 0.15.0"))
+            raise Refused(offer.get("refusal", f"it {_compatibility.UNREPAIRED}"))
         return offer
 
     async def _shake_hands(self) -> None:
         """It may outlast the request, so that a slow one still serves later reads."""
         self._request_address = await asyncio.wait_for(self._network.shake_hands(self._address, self._link), _handshake.SECONDS)
-
-    async def _ask_for_offer(self, request: Message) -> Message:
-        """Asks twice, because a peer with an older plugin reopens its socket after an error, and drops what arrives meanwhile."""
-        with contextlib.suppress(asyncio.TimeoutError):
-            return await self._call(request, self._timeout_seconds * RESPONSE_SHARE)
-        return await self._call(request, self._timeout_seconds * RESPONSE_SHARE)
 
     async def _call(self, fields: Message, seconds: float) -> Message:
         """To a peer that cannot lend, every request looks like LMCache's own read of no chunks."""

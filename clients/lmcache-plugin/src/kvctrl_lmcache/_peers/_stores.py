@@ -9,7 +9,7 @@ import threading
 from collections import defaultdict
 
 from .._cache import _cpu
-from .._lmcache import CPU, OWN_BACKENDS, P2P, Engine, Key
+from .._lmcache import CPU, P2P, Engine, Key
 from .._sharing import _weights
 
 MAX_PENDING = 32  # for each location. The chunks of further reads are not stored there.
@@ -19,13 +19,10 @@ _logger = logging.getLogger(__package__)
 _slots: defaultdict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphore(MAX_PENDING))  # by location
 
 
-def start(engine: Engine, identity: _weights.Identity, keys: list[Key], may_share: bool) -> None:
-    """Returns at once. The chunks must be in the CPU cache, and those that leave it before their turn are not stored.
-
-    The keys of a shared store vouch for all settings, so may_share must be false unless the peer has compared them all.
-    """
+def start(engine: Engine, identity: _weights.Identity, keys: list[Key]) -> None:
+    """Returns at once. The chunks must be in the CPU cache, and those that leave it before their turn are not stored."""
     for name, _ in engine.storage_manager.get_active_storage_backends(engine.store_location):
-        if name in (CPU, P2P) or name not in OWN_BACKENDS and not may_share:
+        if name in (CPU, P2P):
             continue
         if _slots[name].acquire(blocking=False):
             threading.Thread(target=_run, args=(engine, name, identity, keys), name="kvctrl-store", daemon=True).start()

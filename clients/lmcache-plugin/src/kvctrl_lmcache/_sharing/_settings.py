@@ -1,6 +1,6 @@
 """Digests the settings that change an engine's KV cache. Call these functions at the start, because the files may be replaced later.
 
-The basic settings are part of an engine's own keys, and the plugin of 0.15 compares them too, so their digest must not change.
+The basic settings are part of an engine's own keys, and the previous release's plugin compares them too, so their digest must not change.
 """
 
 import glob

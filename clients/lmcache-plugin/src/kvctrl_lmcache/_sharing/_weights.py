@@ -26,7 +26,7 @@ class Identity:
     settings: str = ""
     checksum: str = ""  # It also depends on how the GPU's kernels arrange the weights, and on how the ranks divide them.
     division: str = field(default="", compare=False)  # It only explains a difference.
-    further_settings: str = field(default="", compare=False)  # The plugin of 0.15 reports neither these nor its adapters.
+    further_settings: str = field(default="", compare=False)
     adapters: Mapping[str, str] = field(default_factory=dict, compare=False)  # the digest of each one's files, by NAME=PATH
     origin: str = field(default="", compare=False)  # what identifies the weights in a shared key: their files, or else the checksum
 
@@ -42,7 +42,7 @@ class Identity:
         return next((name for name, files in adapters.items() if self.adapters.get(name, files) != files), None)
 
     def _has_other_settings(self, other: Identity) -> bool:
-        return self.settings != other.settings or other.further_settings not in ("", self.further_settings)
+        return self.settings != other.settings or self.further_settings != other.further_settings
 
     def explain_difference(self, other: Identity, role: str) -> str:
         if self._has_other_settings(other):
