@@ -32,11 +32,12 @@ from real_vllm.outputs import (
     request,
 )
 from real_vllm.peers_fixture import RECOVERY_SECONDS, TIMEOUT_SECONDS, PeersFixture, counted_reads, metric, previous_plugin_variables, reads_yaml
+from real_vllm.peers_lossy import LossyTest
 from real_vllm.sharing_moves import TEST_PLUGINS
 from real_vllm.variants import PLAIN, tenant
 
 # Each step can run alone.
-OWN_STEPS = ("reads", "scopes", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
+OWN_STEPS = ("reads", "scopes", "lossy", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
              "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "mla",
              "data_parallel", "new_weights")
 STEPS = ("example", *peers_faults.STEPS, *OWN_STEPS)
@@ -120,6 +121,9 @@ class PeersTest:
             expect(f"cached tokens for {variant.name}", cached, want)
             change = difference(output, cold.get(variant, plain))
             expect(f"whether the output for {variant.name} is right", change <= TOLERANCE, True)
+
+    def lossy(self) -> None:
+        LossyTest(self._fixture).run()
 
     def aborted_read(self) -> None:
         """The read ends without its request, and the lent pages survive a turnover of the holder's cache."""

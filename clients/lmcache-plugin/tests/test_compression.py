@@ -35,6 +35,7 @@ def device_of(command: str, location: str, rank: int, gpus: int) -> int:
         return None, None
 
     engine = mock.MagicMock()
+    engine.config.enable_scheduler_bypass_lookup = engine.config.external_lookup_client = None
     engine.metadata.local_worker_id = rank
     engine.storage_manager.storage_backends = [location]
     with mock.patch.dict(sys.modules, torch=mock.MagicMock(), lmcache=mock.Mock(torch_dev=devices)):

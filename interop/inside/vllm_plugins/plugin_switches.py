@@ -22,6 +22,7 @@ def switched(name: str, repaired: Callable[..., Any], original: Callable[..., An
 def install() -> None:
     """Adds a switch to every repair. It must be called before the engine is created."""
     from kvctrl_lmcache import _connector, _failed_loads, _hooks, _patches
+    from kvctrl_lmcache._cache import _cpu, _lossy
     from kvctrl_lmcache._gpu import _layers
     from kvctrl_lmcache._moves import _compatibility
     from kvctrl_lmcache._peers import _peer
@@ -43,6 +44,8 @@ def install() -> None:
         (_compatibility, "check_move", lambda *_: None),
         (_compatibility, "is_repaired", lambda _: False),
         (_connector, "with_attention_metadata", lambda context: context),
+        (_cpu, "acquire_exact_prefix", _cpu.acquire_prefix),
+        (_lossy, "admit_load", lambda _, tokens: tokens),
         (_layers, "check", lambda *_: None),
         (_mla, "include_all_ranks", lambda *_: None),
         (_peer, "check_loan", lambda _: None),

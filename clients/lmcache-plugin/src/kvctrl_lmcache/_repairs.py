@@ -84,6 +84,8 @@ REPAIRS = (
            Wrap("LocalCPUBackend.submit_put_task", "_cache._cpu.submit_put_task"),
            Wrap("LocalCPUBackend.batched_async_contains", "_cache._cpu.batched_async_contains"),
            Wrap("LocalCPUBackend.batched_get_non_blocking", "_cache._cpu.batched_get_non_blocking")),
+    Repair(ENGINE, "A moved chunk that has been decompressed is taken for an exact one",
+           Extend("p2p.BatchedLookupAndPutMsg", union="p2p.P2PMsg", kvctrl_lossy=[])),
 
     # The in-process engine: moves, and reads from peers
     Repair(ENGINE, "NIXL's progress thread spins, and a connection that a firewall drops blocks the storage's event loop",
@@ -161,6 +163,9 @@ REPAIRS = (
            Wrap("ZmqReqRepClientTransport._create_socket", "_worker._nodes.create_socket"),
            Wrap("LMCacheLookupServer.__init__", "_worker._nodes.create_server"),
            Wrap("ZmqRouterServerTransport.recv_request", "_worker._nodes.recv_request")),
+    Repair(CONNECTOR, "Not a bug: the ranks tell the scheduler of lossy chunks and of their reads from peers",
+           Wrap("ZmqRouterServerTransport.send_response", "_cache._notes.send_notes"),
+           Wrap("ZmqReqRepClientTransport.send_and_recv_all", "_cache._notes.receive_notes")),
     Repair(CONNECTOR, "The worker is closed last, or with vLLM's own connector not at all, so it does not deregister",
            Wrap("LMCacheConnectorV1Impl.shutdown", "_worker._departure.shutdown"),
            Wrap("LMCacheConnectorV1.shutdown", "_worker._departure.shutdown_vllm_connector")),

@@ -8,7 +8,7 @@ import torch
 
 from .. import _upstream
 from .._lmcache import CPU, DISK, Deserializer, Engine, Entry, Key, Serializer, Tokens
-from . import _cpu, _pins
+from . import _cpu, _lossy, _pins
 
 CreateSerde = Callable[..., tuple[Serializer, Deserializer]]
 
@@ -69,6 +69,7 @@ def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: 
                     # kvctrl matches "no room in", so do not reword it.
                     raise RuntimeError("no room in the CPU cache to decompress a chunk")
                 pages.append(page)
+                _cpu.set_lossy(page, True)
                 page.tensor.copy_(deserializer.deserialize(chunk.entry).tensor)
                 cpu.submit_put_task(chunk.key, page)
             return chunks[-1].end if chunks else 0
@@ -91,6 +92,7 @@ def _applies(engine: Engine, method: str, location: str) -> bool:
     for dtype in engine.metadata.get_dtypes():
         if dtype not in (torch.float16, torch.bfloat16, torch.float32):  # vLLM presents FP8 as bytes, which CacheGen would round.
             raise RuntimeError(f"CacheGen would destroy a KV cache of type {dtype}; it needs 16-bit or 32-bit floats")
+    _lossy.check_supported(engine.config)
     return location == CPU
 
 

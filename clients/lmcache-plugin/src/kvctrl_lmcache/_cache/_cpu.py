@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from .._lmcache import CPUBackend, Entry, Key
@@ -37,6 +38,16 @@ _leaked: list[Entry] = []
 
 def is_compressed(entry: Entry | None) -> bool:
     return entry is not None and entry.get_dtype() is None
+
+
+def is_lossy(page: Entry | None) -> bool:
+    """Reports whether a page holds a decompressed chunk. See _lossy.py."""
+    return getattr(page, "kvctrl_is_lossy", False)
+
+
+def set_lossy(page: Entry, value: bool) -> None:
+    """Call it before the page enters the cache."""
+    page.kvctrl_is_lossy = value
 
 
 def capacity(cpu: CPUBackend) -> int:
@@ -76,6 +87,14 @@ def acquire(cpu: CPUBackend, key: Key) -> Entry | None:
 
 def acquire_prefix(cpu: CPUBackend, keys: Iterable[Key]) -> list[Entry]:
     return prefix(acquire(cpu, key) for key in keys)
+
+
+def acquire_exact_prefix(cpu: CPUBackend, keys: Iterable[Key]) -> list[Entry]:
+    """Is like acquire_prefix, but ends before a lossy chunk."""
+    pages = acquire_prefix(cpu, keys)
+    exact = list(itertools.takewhile(lambda page: not is_lossy(page), pages))
+    release(pages[len(exact):])
+    return exact
 
 
 def prefix(items: Iterable[T | None]) -> list[T]:
@@ -137,12 +156,19 @@ def waiting_at_most(seconds: float, for_one_page: bool = False) -> Iterator[None
 
 def allocate(original: Callable[..., Entry | None], cpu: CPUBackend, shapes: object, dtypes: object, fmt: object = None,
              eviction: bool = True, busy_loop: bool = True) -> Entry | None:
+    page = _allocate_in_time(partial(original, cpu, shapes, dtypes, fmt, eviction), busy_loop)
+    if page is not None:
+        set_lossy(page, False)  # The pool reuses its objects.
+    return page
+
+
+def _allocate_in_time(attempt: Callable[[bool], Entry | None], busy_loop: bool) -> Entry | None:
     wait = _wait.get()
     if wait is None or not busy_loop:
-        return original(cpu, shapes, dtypes, fmt, eviction, busy_loop)
+        return attempt(busy_loop)
     if wait.has_failed:
         return None  # The chunks after a missing one are useless.
-    while (page := original(cpu, shapes, dtypes, fmt, eviction, False)) is None and time.monotonic() < wait.deadline:
+    while (page := attempt(False)) is None and time.monotonic() < wait.deadline:
         time.sleep(POLL_SECONDS)
     wait.has_failed = page is None
     if wait.for_one_page:

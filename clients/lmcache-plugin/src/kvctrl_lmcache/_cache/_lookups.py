@@ -11,7 +11,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Entry, Key, StorageManager, Tensor, Tokens
-from . import _cpu, _pins
+from . import _cpu, _lossy, _notes, _pins
 from ._eviction_holds import hold_file, hold_page
 from ._promised_chunks import Promise, Promises
 
@@ -68,7 +68,10 @@ def lookup(original: Callable[..., int], engine: Engine, tokens: Tokens | None =
         return run(pin=False)
     try:
         with setting(_looking_up, (engine, promise)):
-            return run(pin)
+            hit = run(pin)
+        if promise.has_lossy_page():
+            _notes.add(_lossy.NOTE, True)
+        return hit
     finally:
         if not promise.locations:
             _promises(engine).close(lookup_id)

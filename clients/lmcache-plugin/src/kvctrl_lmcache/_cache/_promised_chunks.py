@@ -5,6 +5,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from .._lmcache import CPU, Entry, Key
+from . import _cpu
 from ._eviction_holds import Hold
 
 REMEMBERED_REQUESTS = 4096  # far more than end while one lookup is under way
@@ -34,6 +35,10 @@ class Promise:
                 return None
             hold.page.ref_count_up()
             return hold.page
+
+    def has_lossy_page(self) -> bool:
+        with self._lock:
+            return any(_cpu.is_lossy(hold.page) for hold in self._holds.values())
 
     def release_pages(self) -> None:
         with self._lock:

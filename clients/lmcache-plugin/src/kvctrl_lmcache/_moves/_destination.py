@@ -9,7 +9,7 @@ from types import ModuleType
 import msgspec
 
 from .. import _upstream
-from .._cache import _cpu
+from .._cache import _cpu, _lossy
 from .._lmcache import Entry, GetRequest, P2PBackend, PutRequest
 from .._peers import _links
 from .._sharing import _weights
@@ -45,6 +45,8 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
         raise RuntimeError("it has restarted since the source connected; copy a prompt in the other direction first")
     keys = [_parse_key(key) for key in request.keys]
     _compatibility.check_move(p2p.lmcache_worker.lmcache_engine, request.kvctrl_source, keys[0], request.offsets)
+    if lossy := set(request.kvctrl_lossy):
+        _lossy.check_supported(p2p.lmcache_worker.lmcache_engine.config)
     present = [_cpu.acquire(cpu, key) for key in keys]  # held, so that the new chunks do not evict them
     missing = [i for i, page in enumerate(present) if page is None]
     pages: list[Entry] = []
@@ -53,6 +55,8 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
             async with _links.transferring(p2p.transfer_channel, request.sender_id, PROBE_SECONDS):
                 pages = await _allocate(p2p, [request.offsets[i] for i in missing])
                 await _transfer.pull(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
+            for i, page in zip(missing, pages, strict=True):
+                _cpu.set_lossy(page, i in lossy)
             with _weights.of(cpu).accepting(_compatibility.weights_in(request.kvctrl_source)):  # The weights may have changed during the transfer.
                 cpu.batched_submit_put_task([keys[i] for i in missing], pages)
         return len(missing)
@@ -82,7 +86,7 @@ async def serve_read(protocol: ModuleType, original: Callable[..., Awaitable[obj
     cpu = p2p.local_cpu_backend
     if not p2p.transfer_channel.remote_xfer_handler_exists(request.receiver_id):
         return await original(p2p, request)  # It asks for a handshake.
-    pages = _cpu.acquire_prefix(cpu, [_parse_key(key) for key in request.keys])
+    pages = _cpu.acquire_exact_prefix(cpu, [_parse_key(key) for key in request.keys])
     if not pages:
         return msgspec.to_builtins(protocol.BatchedLookupAndGetRetMsg(num_hit_chunks=0)) | _compatibility.CAPABILITIES
     try:

@@ -93,9 +93,10 @@ def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, 
         kvctrl_instance=destination.instance,
         kvctrl_worker=destination.worker,
         keys=[key.to_string() for key in keys],
+        kvctrl_lossy=[i for i, page in enumerate(pages) if _cpu.is_lossy(page)],
         offsets=[page.get_num_tokens() for page in pages],
         mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))
-    socket = _connect(protocol, engine, p2p, peer)
+    socket = _connect(protocol, engine, p2p, peer, is_lossy=bool(request.kvctrl_lossy))
     socket.send(msgspec.msgpack.encode(request))
     if not socket.poll(p2p.socket_recv_timeout_ms):
         for page in pages:
@@ -118,7 +119,7 @@ def _release_after_response(socket: zmq.Socket, peer: str, pages: list[Entry]) -
             _cpu.leak(pages, f"{peer} never finished reading them")
 
 
-def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -> zmq.Socket:
+def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, is_lossy: bool) -> zmq.Socket:
     """Returns a new socket on which the destination has just responded to an empty read.
 
     Every attempt begins with a handshake, so that no earlier failure or restart affects it. The read keeps pages from being offered
@@ -136,7 +137,7 @@ def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str) -
             if socket.poll(int(max(min(wait, deadline - time.monotonic()), 0) * 1000)):
                 response = socket.recv()
                 if msgspec.msgpack.decode(response, type=protocol.P2PMsg) != unknown_sender:
-                    _compatibility.check_destination(engine, msgspec.msgpack.decode(response), peer)
+                    _compatibility.check_destination(engine, msgspec.msgpack.decode(response), peer, is_lossy)
                     cleanup.pop_all()
                     return socket
         wait *= 2

@@ -16,6 +16,7 @@ from .._sharing import _weights
 LOAN_SECONDS = 30.0
 UNKNOWN_READER = "it has restarted"  # Readers match this text, and repeat their handshake.
 READER = "the reader"
+HAS_LOSSY_REST = "has_lossy_rest"  # a field of an offer that ends before a lossy chunk, which another peer may have exactly
 
 
 @dataclass(frozen=True)
@@ -57,13 +58,14 @@ def _lend(p2p: P2PBackend, link: str, reader: Mapping[str, str], keys: list[Key]
     _compatibility.check_description(own, reader, READER)
     keys = keys[:_cpu.spare_room(cpu, len(keys))]
     with _weights.of(cpu).accepting(_compatibility.weights_in(reader), READER):
-        pages = _cpu.acquire_prefix(cpu, keys)
+        pages = _cpu.acquire_exact_prefix(cpu, keys)
+    offer: dict[str, object] = {HAS_LOSSY_REST: len(pages) < len(keys) and _cpu.is_lossy(cpu.hot_cache.get(keys[len(pages)]))}
     if not pages:
-        return {"loan": "", "addresses": []}
+        return offer | {"loan": "", "addresses": []}
     loan = _Loan(uuid.uuid4().hex, hold_for_transfer(cpu, pages))
     _loans[link] = loan
     p2p.loop.call_later(LOAN_SECONDS, _end, link, loan.id)
-    return {"loan": loan.id, "addresses": p2p.transfer_channel.get_local_mem_indices(pages)}
+    return offer | {"loan": loan.id, "addresses": p2p.transfer_channel.get_local_mem_indices(pages)}
 
 
 def _end(link: str, loan_id: str) -> bool:

@@ -8,7 +8,7 @@ import contextlib
 import logging
 import time
 import uuid
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from .._cache import _cpu
 from .._cache._eviction_holds import hold_for_transfer
@@ -36,6 +36,7 @@ class Need:
     known: int  # A prefix of at most this many chunks is not worth a read.
     may_store: bool  # whether the request would store the chunks that it computes
     deadline: float
+    lossy_peers: set[str] = field(default_factory=set)  # those that have turned out to hold a lossy copy
 
 
 class Peer:
@@ -126,6 +127,8 @@ class Peer:
             return 0
         description = _lender.describe(self._engine)
         offer = await self._borrow({"kvctrl_reader": description, "kvctrl_keys": [key.to_string() for key in keys]})
+        if offer.get(_lender.HAS_LOSSY_REST):
+            need.lossy_peers.add(self._address)
         if not offer["loan"]:
             return 0
         with contextlib.ExitStack() as holds:

@@ -99,8 +99,9 @@ class Reader:
             first = _cpu.count_prefix(self._cpu, keys)
             if first == len(keys):
                 return
-            address, count = await self._locator.find(keys[first:], [address for address, peer in self._peers.items() if peer.is_skipped()])
-            if first + count <= max(first, need.known):
+            skipped = need.lossy_peers.union(address for address, peer in self._peers.items() if peer.is_skipped())
+            address, count = await self._locator.find(keys[first:], skipped)
+            if first + count <= max(first, need.known) or address in skipped:
                 return
             if address not in self._peers:
                 self._peers[address] = Peer(address, self._engine, self._p2p, self._network)
@@ -109,7 +110,7 @@ class Reader:
                 return
             read.has_answer.set()
             await peer.read(replace(need, keys=keys[:first + count]))
-            if not peer.is_skipped():
+            if not peer.is_skipped() and address not in need.lossy_peers:
                 return
 
 

@@ -35,7 +35,7 @@ def _run(engine: Engine, name: str, identity: _weights.Identity, keys: list[Key]
     try:
         present, _ = storage.batched_contains(keys, [name])  # The peer may have stored them in the same remote store.
         with _weights.of(storage.local_cpu_backend).accepting(identity, "the peer"):
-            if pages := _cpu.acquire_prefix(storage.local_cpu_backend, keys[present:]):  # LMCache takes over these references.
+            if pages := _cpu.acquire_exact_prefix(storage.local_cpu_backend, keys[present:]):  # LMCache takes over these references.
                 storage.batched_put(keys[present:present + len(pages)], pages, location=name)
     except Exception as error:
         _logger.warning("kvctrl-lmcache: the chunks of a read were not stored in %s: %s", name, error)

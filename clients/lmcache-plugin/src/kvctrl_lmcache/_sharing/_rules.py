@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from weakref import WeakKeyDictionary
 
 from .. import _upstream
+from .._cache import _lossy, _notes
 from .._gpu import _layers
 from .._hooks import wrap
 from .._lmcache import (
@@ -81,7 +82,7 @@ def get_num_new_matched_tokens(load_spec: Callable[..., LoadSpec], original: Cal
     if not count:
         return count
     # With max_tokens_per_load, LMCache rounds its load down to a chunk, but not the count, and then crashes at the difference.
-    return min(count, connector.load_specs[request.request_id].lmcache_cached_tokens - num_computed_tokens)
+    return _lossy.admit_load(request, min(count, connector.load_specs[request.request_id].lmcache_cached_tokens - num_computed_tokens))
 
 
 def restrict_step(connector: Connector, metadata: StepMetadata) -> None:
@@ -94,7 +95,7 @@ def restrict_step(connector: Connector, metadata: StepMetadata) -> None:
             continue
         scheduled.token_ids = _scope.masked(scheduled.token_ids, mask)
         scheduled.request_configs = _parameters(request, scheduled.request_configs)
-        if _stores_dropped_blocks(connector, scheduled):
+        if _lossy.is_affected(request) or _stores_dropped_blocks(connector, scheduled):
             scheduled.save_spec.can_save = False
             scheduled.save_spec.skip_leading_tokens = len(scheduled.token_ids)  # for a producer, which ignores can_save
         allowed.append(scheduled)
@@ -159,7 +160,10 @@ def _masking(client: LookupClient, request: Request, mask: _scope.Mask, must_wai
         tokens = _scope.masked(tokens, mask)
         if must_wait(tokens):
             return None
-        return original(tokens, lookup_id=lookup_id, request_configs=_parameters(request, request_configs))
+        with _notes.collecting() as notes:
+            hit = original(tokens, lookup_id=lookup_id, request_configs=_parameters(request, request_configs))
+        _lossy.record_hit(request, notes)
+        return hit
 
     client.lookup = wrap(client.lookup, look_up)  # Only the scheduler's thread uses the client.
     try:
