@@ -74,6 +74,7 @@ def start_program(client: socket.socket) -> None:
         os.dup2(stream, number)
     sys.argv, directory, environment = json.loads(request)
     os.chdir(directory)
+    os.environ.pop("PYTHONHASHSEED", None)  # The interpreter keeps its seed, but a program can tell whether it was given one.
     os.environ.update(environment)
     sys.path[:0] = [path for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path and path not in sys.path]
     if sys.argv[0] == "lmcache":  # It does not load vLLM's plugins.

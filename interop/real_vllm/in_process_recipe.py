@@ -55,16 +55,18 @@ class Recipe:
 
     def engine(self, model: Model, lmcache_version: str, port: int, has_plugin: bool = True) -> tuple[dict[str, str], list[str]]:
         """Returns the environment variables and the command that start an engine, with or without the current plugin."""
-        words = self._page.command("PYTHONHASHSEED=", {DOCUMENTED_MODEL: shlex.quote(model.path)})
+        words = self._page.command("LMCACHE_CONFIG_FILE=", {DOCUMENTED_MODEL: shlex.quote(model.path)})
         program = words.index("vllm")
         variables = dict(word.split("=", 1) for word in words[:program])
         command = words[program:]
+        if not has_plugin:
+            variables["PYTHONHASHSEED"] = "0"
         if not has_plugin and release.numbers(lmcache_version) >= (0, 5, 7):
             command[command.index("--kv-transfer-config") + 1] = json.dumps(self.lmcaches_connector())
         return variables, [*command, "--port", str(port), *engine_flags(model)]
 
     def connector(self) -> dict[str, Any]:
-        return dict(json.loads(self._page.command("PYTHONHASHSEED=", {})[-1]))
+        return dict(json.loads(self._page.command("LMCACHE_CONFIG_FILE=", {})[-1]))
 
     def prefill_decode_connector(self) -> dict[str, Any]:
         return dict(json.loads(self._page.block('{"kv_connector": "MultiConnector"', {})))

@@ -97,12 +97,12 @@ class Launcher:
                 os.remove(path)
 
     def _forked(self, command: list[str], env: dict[str, str]) -> list[str]:
-        """Wraps a command so that it runs in a fork. Until stop, all forks inherit the first command's PYTHONHASHSEED and variables."""
+        """Wraps a command so that it runs in a fork. Until stop, all forks have the first command's hash seed, or else 0, and its variables."""
         script = ["python3", os.path.join(INSIDE, "vllm_forks.py")]
         socket = os.path.join(self.run_dir, FORKS_SOCKET)
         if not self._fork_server:
             log = os.path.join(self.run_dir, "forks.log")
-            self._fork_server = Process("the fork server", [*script, "serve", socket], log, env, self.run_dir, answers=True)
+            self._fork_server = Process("the fork server", [*script, "serve", socket], log, {"PYTHONHASHSEED": "0"} | env, self.run_dir, answers=True)
             self._fork_server.answer(START_TIMEOUT_SECONDS)
         return [*script, "run", socket, *command]
 

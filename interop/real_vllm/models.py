@@ -59,7 +59,7 @@ class ModelsTest:
 
     def run(self) -> None:
         for scenario in (self.dense, self.sliding_window, self.experts, self.expert_ranks, self.mla_on_each_rank,
-                         self.mla_on_first_rank, self.mla_with_stages, self.hybrid_in_process):
+                         self.mla_on_first_rank, self.mla_on_one_rank, self.mla_with_stages, self.hybrid_in_process):
             print(f"  {scenario.__name__}", flush=True)
             scenario()
         print(f"  {self._outputs.summary()}", flush=True)
@@ -106,11 +106,16 @@ class ModelsTest:
         expect("workers that a pin reaches", self._pinned_ranks(destination), 1)
         self._check_pair(source, destination)
 
+    def mla_on_one_rank(self) -> None:
+        """The plugin chooses the table's setting, so an engine without it has the keys of one with it."""
+        model = dataclasses.replace(self._deepseek(), ranks=1)
+        self._check_pair(self._start("vllm-mla-chosen", None, model), self._start("vllm-mla-set", MLA, model))
+
     def mla_with_stages(self) -> None:
-        """Each stage loads its own layers from a remote store."""
+        """Each stage loads its own layers from a remote store, without the table's settings."""
         store = Path(self._launcher.run_dir, "remote-store")
         store.mkdir()
-        engine = self._start("vllm-mla-stages", MLA, self._deepseek(),
+        engine = self._start("vllm-mla-stages", None, self._deepseek(),
                              "--tensor-parallel-size", "1", "--pipeline-parallel-size", "2",
                              yaml=f"remote_url: fs://localhost:0{store}\nremote_serde: naive\n")
         prompt = self._fixture.cache(self._outputs, engine, self._outputs.store(engine, "remote"))

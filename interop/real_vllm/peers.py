@@ -38,7 +38,7 @@ from real_vllm.variants import PLAIN, tenant
 
 # Each step can run alone.
 OWN_STEPS = ("reads", "scopes", "lossy", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
-             "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "mla",
+             "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "defaults", "mla",
              "data_parallel", "new_weights")
 STEPS = ("example", *peers_faults.STEPS, *OWN_STEPS)
 COMPUTE_SECONDS = 12  # what a request may take on a busy machine, apart from its wait for a read
@@ -276,6 +276,23 @@ class PeersTest:
             fixture.wait_log(reader.name, "give both engines the same parallelism")
         for engine in *engines, single:
             fixture.stop_engine(engine)
+
+    def defaults(self) -> None:
+        """Two ranks without an ID or a hash seed are one instance, whose pins hold. It shares with an engine that has both."""
+        fixture = self._fixture
+        model = Model(self._launcher.installation.two_rank_model, ranks=2)
+        unnamed = fixture.add_engine("vllm-unnamed", model=model, yaml=reads_yaml() + "lmcache_instance_id: null\n")
+        named = fixture.add_engine("vllm-named", model=model, yaml=reads_yaml(), variables={"PYTHONHASHSEED": "0"})
+        prompt = self._outputs.store(unnamed, "pinned")
+        eventually("number of the prompt's holders", lambda: len(fixture.lookup(prompt.flag)), 1)
+        engine = Engine(next(iter(fixture.lookup(prompt.flag))), unnamed.url)
+        fixture.wait_in_memory(engine, prompt, prompt.hit)
+        fixture.command(prompt, "pin", engine.name)
+        self._outputs.turn_over(engine, CPU_CACHE_CHUNKS)
+        self._outputs.check(engine, prompt)
+        self._check_both_directions([engine, named], ranks=2)
+        for each in unnamed, named:
+            fixture.stop_engine(each)
 
     def mla(self) -> None:
         """Reads work whether every rank of an MLA model stores chunks, or only the first one."""

@@ -95,7 +95,7 @@ class InProcessRecipeTest(unittest.TestCase):
         for version, has_plugin, want in (("0.5.6", False, "LMCacheConnectorV1"), ("0.5.7.post1", True, "LMCacheConnectorV1"),
                                           ("0.5.7.post1", False, "LMCacheConnectorV1Dynamic")):
             variables, command = self.recipe.engine(Model("/my model"), version, 8000, has_plugin)
-            self.assertIn("PYTHONHASHSEED", variables)
+            self.assertEqual("PYTHONHASHSEED" in variables, not has_plugin)
             self.assertEqual(command[:3], ["vllm", "serve", "/my model"])
             config = json.loads(flag(command, "--kv-transfer-config"))
             self.assertEqual((config["kv_connector"], config.get("kv_load_failure_policy")), (want, None))

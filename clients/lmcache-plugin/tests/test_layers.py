@@ -83,7 +83,7 @@ class CheckTest(unittest.TestCase):
                 (refusal(WITH_SMALL_FIFTH_LAYER, mla=True, use_gpu_connector_v3=True), "expects 4 layers"),
                 (refusal([attention(head_slots=2)] * 4), "attention backend.*--attention-backend"),
                 (refusal(FOUR_LAYERS, stages=2, save_only_first_rank=True),
-                 "first pipeline stage.*save_only_first_rank: false"),
+                 "first pipeline stage.*Remove save_only_first_rank"),
                 (refusal(FOUR_LAYERS, context_ranks=2), "context parallelism"),
             ):
                 self.assertRegex(result, want)

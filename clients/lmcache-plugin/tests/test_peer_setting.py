@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvctrl_lmcache._peers import _setting
-from kvctrl_lmcache._worker import _data_parallel
+from kvctrl_lmcache._worker import _configuration
 
 
 def configured(from_command_line: bool = False, **settings: object) -> Any:
@@ -15,6 +15,7 @@ def configured(from_command_line: bool = False, **settings: object) -> Any:
     """
     config: Any = SimpleNamespace(
         extra_config=None,
+        lmcache_instance_id="a",
         enable_async_loading=False,
         enable_p2p=False,
         local_cpu=True,
@@ -35,7 +36,7 @@ def configured(from_command_line: bool = False, **settings: object) -> Any:
             vars(config).update(settings)
 
     connector: Any = None
-    _data_parallel.apply_extra_config(apply_command_line, connector, config, vllm)
+    _configuration.apply_extra_config(apply_command_line, connector, config, vllm)
     return config
 
 

@@ -156,8 +156,10 @@ REPAIRS = (
     Repair(CONNECTOR, "A request's kv_transfer_params crash the engine when it ends",
            Wrap("LMCacheConnectorV1Impl.request_finished", "_request_fields.request_finished")),
     Repair(CONNECTOR, "Data-parallel ranks claim the same ID and ports. With MLA, the first rank answers for chunks that others store. "
-                      "Asynchronous loading releases each page twice",
-           Wrap("LMCacheConnectorV1Impl._apply_extra_config", "_worker._data_parallel.apply_extra_config")),
+                      "Asynchronous loading releases each page twice. Each rank invents its own instance ID",
+           Wrap("LMCacheConnectorV1Impl._apply_extra_config", "_worker._configuration.apply_extra_config")),
+    Repair(CONNECTOR, "Without PYTHONHASHSEED, each process has other keys",
+           Wrap("token_database.ChunkedTokenDatabase.__init__", "_worker._hashing.create_database", "token_database")),
     Repair(CONNECTOR, "Lookups cannot reach the ranks on other machines (LMCache issue 2755)",
            Wrap("ZmqReqRepClientTransport.__init__", "_worker._nodes.create_sender"),
            Wrap("ZmqReqRepClientTransport._create_socket", "_worker._nodes.create_socket"),

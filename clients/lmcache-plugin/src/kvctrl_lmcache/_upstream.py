@@ -42,6 +42,7 @@ NAMES = {
     # LMCache's in-process mode
     "CacheEngineKey": "lmcache.utils:CacheEngineKey",
     "LMCacheEngine": f"{_IN_PROCESS}.cache_engine:LMCacheEngine",
+    "token_database": f"{_IN_PROCESS}.token_database:",
     "TokenDatabase": f"{_IN_PROCESS}.token_database:TokenDatabase",
     "worker": f"{_IN_PROCESS}.cache_controller.worker:",
     "LMCacheWorker": f"{_IN_PROCESS}.cache_controller.worker:LMCacheWorker",

@@ -36,7 +36,7 @@ def _parallelism_obstacle(connector: Connector, engine: Engine) -> str | None:
     parallel = connector._vllm_config.parallel_config
     if engine.save_only_first_rank and parallel.pipeline_parallel_size > 1:
         return ("with MLA, only its first pipeline stage would store anything, so every hit would fail. "
-                "Add extra_config: {save_only_first_rank: false} to lmcache.yaml")
+                "Remove save_only_first_rank from lmcache.yaml")
     if parallel.decode_context_parallel_size > 1:
         return f"it expects every token on every rank, but decode context parallelism divides them. {ALTERNATIVE}"
     return None

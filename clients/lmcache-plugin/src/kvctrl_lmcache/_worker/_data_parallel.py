@@ -4,29 +4,12 @@ LMCache chooses a worker's ports by a rank that is 0 in every data-parallel engi
 """
 
 import logging
-import re
-from collections.abc import Callable
 
-from .._lmcache import Config, Connector, VllmConfig
-from .._peers import _setting
-from . import _mla
+from .._lmcache import Config
 
 WORKER_PORTS, P2P_PORTS = ("lmcache_worker_ports",), ("p2p_init_ports", "p2p_lookup_ports")
 
 _logger = logging.getLogger(__package__)
-
-
-def apply_extra_config(original: Callable[..., None], connector: Connector, config: Config, vllm_config: VllmConfig) -> None:
-    if getattr(config, "kvctrl_is_separated", False):
-        return  # A scheduler and a worker in one process share their configuration.
-    original(connector, config, vllm_config)
-    _mla.include_all_ranks(config, vllm_config)
-    # With a dense model, vLLM resets data_parallel_size and data_parallel_rank in every rank. Only this suffix remains.
-    if match := re.search(r"_dp(\d+)$", vllm_config.kv_transfer_config.engine_id or ""):
-        parallel = vllm_config.parallel_config
-        separate(config, int(match[1]), parallel.data_parallel_rank_local or 0, parallel.world_size)
-        config.kvctrl_is_separated = True
-    _setting.replace_async_loading(config, vllm_config)  # A rank without ports has lost enable_p2p by now.
 
 
 def separate(config: Config, rank: int, local_rank: int, gpus: int) -> None:

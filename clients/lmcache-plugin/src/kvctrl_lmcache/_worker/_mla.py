@@ -1,10 +1,18 @@
-"""Gives lookups and commands to every rank of an MLA engine that stores its own chunks.
+"""Decides which ranks of an MLA engine store chunks, and gives lookups and commands to all that do.
 
 All tensor-parallel ranks of such a model have the same KV cache, so by default only the first stores it. Without
 save_only_first_rank, each rank does, but LMCache still lets the first one answer for all. The others then evict what it promises.
 """
 
 from .._lmcache import Config, VllmConfig
+
+
+def choose_storing_ranks(config: Config, vllm_config: VllmConfig) -> None:
+    """Turns save_only_first_rank off where it would save no memory, or cannot work. With it, a long hit can exhaust the GPU's memory."""
+    extra, parallel = config.extra_config or {}, vllm_config.parallel_config
+    is_chosen = "save_only_first_rank" in extra or "first_rank_max_local_cpu_size" in extra and parallel.world_size == 1
+    if vllm_config.model_config.use_mla and not is_chosen and (parallel.world_size == 1 or parallel.pipeline_parallel_size > 1):
+        config.extra_config = extra | {"save_only_first_rank": False}
 
 
 def include_all_ranks(config: Config, vllm_config: VllmConfig) -> None:
