@@ -117,12 +117,12 @@ def run_upstream(job: Job) -> None:
 def run_kernels(job: Job) -> None:
     launcher = job.launcher
     install.check_import_of_kernels(launcher.installation)
-    modules = ["test_checksum", "test_copies", *([] if mp_mode(launcher.installation) else ["test_mp_copies"])]
+    modules = ["test_checksum", "test_copies", *([] if mp_mode(launcher.installation) else ["test_mp_copies"]), "test_eviction"]
     command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", *modules]
     python_path = INSIDE + os.pathsep + launcher.env["PYTHONPATH"]
     env = launcher.env | {"SEED": str(job.seed), "LMCACHE_LOG_LEVEL": "ERROR", "PYTHONPATH": python_path}
     if subprocess.run(command, env=env, cwd=launcher.run_dir).returncode:
-        raise CheckFailed("LMCache's connector or kernels copy wrongly, or the checksum misses a change")
+        raise CheckFailed("LMCache's connector or kernels copy wrongly, the checksum misses a change, or pins slow a store")
 
 
 def run_plugin(job: Job) -> None:

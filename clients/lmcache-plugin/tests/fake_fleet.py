@@ -50,7 +50,7 @@ class Pool:
     def __init__(self, size: int) -> None:
         self.pages = [Page(address) for address in range(size)]
         self.cpu_lock = threading.Lock()
-        self.hot_cache: dict[Key, Page] = {}
+        self.hot_cache: dict[Key, Page] = fakes.no_chunks()
         self.memory_allocator = SimpleNamespace(cpu_allocator=self)
         self.buffer_size = size * fakes.PAGE_BYTES
         self.use_hot = True
@@ -77,7 +77,8 @@ class Pool:
 
     def batched_submit_put_task(self, keys: list[Key], pages: list[Page]) -> None:
         for key, page in zip(keys, pages, strict=True):
-            if self.hot_cache.setdefault(key, page) is page:
+            if key not in self.hot_cache:
+                self.hot_cache[key] = page
                 page.ref_count_up()
 
 

@@ -3,8 +3,10 @@
 import threading
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
+from unittest import mock
 
+from kvctrl_lmcache._cache._eviction_order import Chunks
 from kvctrl_lmcache._lmcache import CPUBackend, Key
 
 PAGE_BYTES = 100
@@ -12,6 +14,11 @@ PAGE_BYTES = 100
 
 def key(name: str) -> Key:
     return cast(Key, name)
+
+
+def no_chunks() -> Any:
+    """Returns the mapping of an empty cache, as the plugin creates it."""
+    return Chunks(mock.Mock())
 
 
 @dataclass(eq=False)
@@ -38,9 +45,10 @@ class Memory:
 
     def __init__(self, chunks: str) -> None:
         self.cpu_lock = threading.Lock()
-        self.hot_cache = {chunk: Page() for chunk in chunks}
+        self.hot_cache: dict[str, Page] = no_chunks()
+        for chunk in chunks:
+            self.hot_cache[chunk] = Page()
         self.memory_allocator = SimpleNamespace(size=len(chunks) * PAGE_BYTES)
-        self.cache_policy = SimpleNamespace(update_on_force_evict=lambda _: None)
         self.backend = cast(CPUBackend, self)
 
     def remove(self, chunk: str, force: bool) -> None:

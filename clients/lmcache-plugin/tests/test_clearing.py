@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import NamedTuple, cast
 from unittest import mock
 
-from fakes import PAGE_BYTES, Memory, Page, key
+from fakes import PAGE_BYTES, Memory, Page, key, no_chunks
 from kvctrl_lmcache._cache import _clearing, _files, _pins
 from kvctrl_lmcache._cache._eviction_holds import hold_file, hold_page
 from kvctrl_lmcache._lmcache import CPU, DISK, DiskBackend, Engine, Tokens
@@ -46,8 +46,8 @@ class File:
 class Disk:
     def __init__(self, directory: str, chunks: str) -> None:
         self.path, self.disk_lock = directory, threading.Lock()
-        self.dict: dict[str, File] = {}
-        self.disk_worker, self.cache_policy = SimpleNamespace(put_tasks=[]), mock.Mock()
+        self.dict: dict[str, File] = no_chunks()
+        self.disk_worker = SimpleNamespace(put_tasks=[])
         self.current_cache_size, self.max_cache_size = 0, 100 * PAGE_BYTES
         self.backend = cast(DiskBackend, self)
         for chunk in chunks:

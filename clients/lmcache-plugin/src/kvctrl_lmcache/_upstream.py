@@ -55,6 +55,8 @@ NAMES = {
     "NixlChannel": f"{_IN_PROCESS}.transfer_channel.nixl_channel:NixlChannel",
     "BatchedMessageSender": f"{_BACKENDS}.batched_message_sender:BatchedMessageSender",
     "CreateSerde": f"{_BACKENDS}.naive_serde:CreateSerde",
+    "cpu_backend": f"{_BACKENDS}.local_cpu_backend:",
+    "disk_backend": f"{_BACKENDS}.local_disk_backend:",
     "LocalCPUBackend": f"{_BACKENDS}.local_cpu_backend:LocalCPUBackend",
     "LocalDiskBackend": f"{_BACKENDS}.local_disk_backend:LocalDiskBackend",
     "p2p": f"{_BACKENDS}.p2p_backend:",

@@ -60,7 +60,7 @@ def count_room(cpu: CPUBackend, limit: int) -> int:
     """Counts the free and evictable pages, up to a limit. It needs the paged memory pool of P2P."""
     with cpu.cpu_lock:
         free = min(len(cpu.memory_allocator.cpu_allocator.free_blocks), limit)
-        evictable = (entry for entry in cpu.hot_cache.values() if entry.can_evict and not is_compressed(entry))
+        evictable = (entry for entry in cpu.hot_cache.unpinned.values() if entry.can_evict and not is_compressed(entry))
         return free + len(list(itertools.islice(evictable, limit - free)))
 
 
@@ -141,7 +141,6 @@ def _evict_locked(cpu: CPUBackend, key: Key) -> None:
     while entry.is_pinned:
         entry.unpin()
     cpu.remove(key, force=False)
-    cpu.cache_policy.update_on_force_evict(key)
 
 
 @contextmanager
@@ -182,15 +181,6 @@ def submit_put_task(original: Callable[..., object], cpu: CPUBackend, key: Key, 
         if is_compressed(cpu.hot_cache.get(key)):
             _evict_locked(cpu, key)
     return original(cpu, key, *args, **kwargs)
-
-
-def touch_cache(original: Callable[..., None], cpu: CPUBackend) -> None:
-    """Skips chunks that were removed after their lookup."""
-    try:
-        original(cpu)
-    except KeyError:
-        with cpu.cpu_lock:
-            cpu.keys_in_request = [key for key in cpu.keys_in_request if key in cpu.hot_cache]  # for the next lookup
 
 
 async def batched_async_contains(original: Callable[..., Awaitable[int]], cpu: CPUBackend, lookup_id: str, keys: list[Key], pin: bool = False) -> int:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Sized
 
 from .._lmcache import DiskBackend, Entry, Key
-from . import _cpu, _directories, _pins
+from . import _cpu, _directories, _pins, _trash
 
 _logger = logging.getLogger(__package__)
 
@@ -19,10 +19,36 @@ def evict(disk: DiskBackend, keys: Iterable[Key]) -> None:
                 _evict_locked(disk, key)
 
 
+def discard(disk: DiskBackend, keys: Iterable[Key]) -> None:
+    """Is like evict, but does not wait for the deletion of the files."""
+    for key in keys:
+        with disk.disk_lock:
+            if key in disk.dict and not disk.dict[key].is_pinned:
+                _discard_locked(disk, key)
+
+
+def _discard_locked(disk: DiskBackend, key: Key) -> None:
+    file = disk.dict[key]
+    _trash.add(file.path)
+    file.path = ""  # LMCache's own deletion then fails without any I/O, and remove finishes its work.
+    _evict_locked(disk, key)
+
+
 def _evict_locked(disk: DiskBackend, key: Key) -> None:
     disk.current_cache_size -= disk.dict[key].size  # LMCache does this only for its own evictions.
-    disk.cache_policy.update_on_force_evict(key)
     disk.remove(key, force=False)
+
+
+def make_room(original: Callable[..., None], disk: DiskBackend, key: Key, memory_obj: Entry, *args: object, **kwargs: object) -> None:
+    """Precedes a store. On a full disk, LMCache would add up the sizes of all chunks, and delete files, on the model's thread."""
+    size = memory_obj.get_physical_size()
+    with disk.disk_lock:
+        is_new = key not in disk.dict and size <= disk.max_cache_size and not disk.exists_in_put_tasks(key)
+        while is_new and disk.current_cache_size + size > disk.max_cache_size:
+            if not (candidates := disk.cache_policy.get_evict_candidates(disk.dict, num_candidates=1)):
+                return
+            _discard_locked(disk, candidates[0])
+    original(disk, key, memory_obj, *args, **kwargs)
 
 
 def batched_get_blocking(original: Callable[..., list[Entry | None]], disk: DiskBackend, keys: list[Key]) -> list[Entry | None]:
@@ -48,6 +74,7 @@ def read_file(original: Callable[..., None], disk: DiskBackend, key: Key, buffer
 
 def async_save_bytes_to_disk(original: Callable[..., None], disk: DiskBackend, key: Key, memory_obj: Entry, **kwargs: object) -> None:
     """Gives up a write that fails. LMCache would keep its page, until the CPU cache has none left."""
+    _trash.make_way(disk._key_to_path(key))
     try:
         original(disk, key, memory_obj, **kwargs)
     except OSError as error:
@@ -56,7 +83,6 @@ def async_save_bytes_to_disk(original: Callable[..., None], disk: DiskBackend, k
             os.remove(disk._key_to_path(key))
         with disk.disk_lock:
             disk.current_cache_size -= memory_obj.get_physical_size()
-            disk.cache_policy.update_on_force_evict(key)
         memory_obj.ref_count_down()
         disk.disk_worker.remove_put_task(key)
         _directories.restore(disk)
@@ -67,18 +93,6 @@ def remove(eviction: object, original: Callable[..., bool], disk: DiskBackend, k
     try:
         return original(disk, key, force)
     except OSError:
-        if force:
-            with disk.disk_lock:
-                disk.cache_policy.update_on_force_evict(key)
         if disk.batched_msg_sender is not None:
             disk.batched_msg_sender.add_kv_op(eviction, key.chunk_hash)
         return True
-
-
-def touch_cache(original: Callable[..., None], disk: DiskBackend) -> None:
-    """Skips chunks that were lost after their lookup."""
-    try:
-        original(disk)
-    except KeyError:
-        with disk.disk_lock:
-            disk.keys_in_request = [key for key in disk.keys_in_request if key in disk.dict]  # for the next lookup

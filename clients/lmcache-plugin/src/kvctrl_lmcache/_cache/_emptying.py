@@ -59,7 +59,7 @@ def _empty_disk(engine: Engine, disk: DiskBackend) -> bool:
         with disk.disk_lock:
             keys = list(disk.dict)
         _pins.cut(disk, keys)
-        _disk.evict(disk, keys)
+        _disk.discard(disk, keys)
         if not is_writing and not disk.dict:
             return True
         if time.monotonic() > deadline:

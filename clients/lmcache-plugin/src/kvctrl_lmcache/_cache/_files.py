@@ -55,11 +55,12 @@ def delete_chunk(disk: DiskBackend, key: Key) -> int:
     file = disk.dict.get(key)
     if file is None:
         return 0
-    with _opened(file.path):
+    path = disk._key_to_path(key)
+    with _opened(path):
         _disk.evict(disk, [key])
         with disk.disk_lock, contextlib.suppress(FileNotFoundError):
             if key not in disk.disk_worker.put_tasks and key not in disk.dict:
-                os.remove(file.path)  # The eviction hides its error.
+                os.remove(path)  # The eviction hides its error.
     return 0 if disk.dict.get(key) is file else file.shape[file.fmt.token_dim()]
 
 

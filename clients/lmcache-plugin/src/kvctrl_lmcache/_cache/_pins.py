@@ -22,7 +22,7 @@ from typing import cast
 from weakref import WeakKeyDictionary
 
 from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
-from . import _cpu
+from . import _cpu, _eviction_order
 from ._eviction_holds import Hold, Usage, hold_file, hold_page
 
 MAX_PINS = 10_000  # in one cache. Prompts that differ only after their last cached chunk take no more of its space.
@@ -47,8 +47,9 @@ class Removal(int):
     pinned_tokens = 0  # the length of the prefix that it has left as it was, because other prompts' pins cover it
 
 
-@dataclass
+@dataclass(eq=False)
 class _Pin:
+    name: str  # its prompt's digest
     command_id: str  # of the command that has made or last repeated it
     chunks: list[tuple[int, Hold]]  # with the length of the prefix that each completes
     timer: TimerHandle | None
@@ -66,17 +67,19 @@ class Pins:
         self._max_bytes, self._loop = max_bytes, loop
         self._pins: dict[str, _Pin] = {}
         self._usage = Usage()
+        self._by_chunk: dict[Key, set[_Pin]] = {}
         self._lock = threading.Lock()  # It is taken before those of the backends.
 
     def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> int:
         """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
         name = digest(prompt)
         with self._lock:
-            pin, is_limited = _Pin(command_id[:MAX_COMMAND_ID], [], None), False
+            pin, is_limited = _Pin(name, command_id[:MAX_COMMAND_ID], [], None), False
             for length, hold in chunks:
                 if hold is None:
                     break
                 self._usage.add(hold.copy, hold.size)
+                self._by_chunk.setdefault(hold.key, set()).add(pin)
                 pin.chunks.append((length, hold))
                 if self._usage.bytes > self._max_bytes or (len(self._pins) >= MAX_PINS and name not in self._pins):
                     self._shorten(pin, len(pin.chunks) - 1)
@@ -107,10 +110,10 @@ class Pins:
         """It does not take the lock of the pins, so the caller may hold that of a backend."""
         return copy in self._usage
 
-    def covered_by_others(self, name: str) -> set[Key]:
-        """Returns the chunks of all pins but that of the prompt with this digest."""
+    def is_covered_by_others(self, name: str, key: Key) -> bool:
+        """Reports whether a chunk has any pin but that of the prompt with this digest."""
         with self._lock:
-            return {hold.key for other, pin in self._pins.items() if other != name for _, hold in pin.chunks}
+            return any(pin.name != name for pin in self._by_chunk.get(key, ()))
 
     def end(self, name: str) -> int:
         """Is like unpin, for a prompt's digest."""
@@ -121,10 +124,10 @@ class Pins:
         """Ends every pin at the first of these chunks, which are leaving the cache."""
         leaving = set(keys)
         with self._lock:
-            for name, pin in list(self._pins.items()):
-                self._shorten(pin, next((i for i, (_, hold) in enumerate(pin.chunks) if hold.key in leaving), len(pin.chunks)))
+            for pin in {pin for key in leaving for pin in self._by_chunk.get(key, ())}:
+                self._shorten(pin, next(i for i, (_, hold) in enumerate(pin.chunks) if hold.key in leaving))
                 if not pin.chunks:
-                    self._remove(name)
+                    self._remove(pin.name)
 
     def _describe(self, name: str) -> dict[str, object]:
         pin = self._pins[name]
@@ -146,6 +149,9 @@ class Pins:
         while len(pin.chunks) > chunks:
             _, hold = pin.chunks.pop()
             self._usage.remove(hold.copy, hold.size)
+            self._by_chunk[hold.key].remove(pin)
+            if not self._by_chunk[hold.key]:
+                del self._by_chunk[hold.key]
             hold.release()
 
 
@@ -196,12 +202,12 @@ def _pin(engine: Engine, prompt: Tokens, location: str, ttl: float | None, comma
     hold: Callable[[Key], Hold | None]
     if location == CPU:
         cpu = cast(CPUBackend, backend)
-        hold, capacity = partial(hold_page, cpu), _cpu.capacity(cpu)
+        hold, set_aside, capacity = partial(hold_page, cpu), partial(_eviction_order.set_aside, cpu.hot_cache, cpu.cpu_lock), _cpu.capacity(cpu)
     else:
         disk = cast(DiskBackend, backend)
-        hold, capacity = partial(hold_file, disk), disk.max_cache_size
+        hold, set_aside, capacity = partial(hold_file, disk), partial(_eviction_order.set_aside, disk.dict, disk.disk_lock), disk.max_cache_size
     pins = _by_backend.setdefault(backend, Pins(capacity // 2, engine.lmcache_worker.loop))
-    return pins.pin(prompt, ((length, hold(key)) for length, key in list(keys_of(engine, prompt))), ttl, command_id)
+    return pins.pin(prompt, ((length, set_aside(hold(key))) for length, key in list(keys_of(engine, prompt))), ttl, command_id)
 
 
 def parse_ttl(option: str) -> float:
@@ -219,8 +225,7 @@ def cut(backend: object, keys: Iterable[Key]) -> None:
 def count_pinned_by_others(backend: object, name: str, keys: list[Key]) -> int:
     """Returns how many of a prompt's leading chunks must stay for the pins of other prompts. name is the prompt's digest."""
     pins = _by_backend.get(backend)
-    covered = pins.covered_by_others(name) if pins else set()
-    return max((count for count, key in enumerate(keys, 1) if key in covered), default=0)
+    return max((count for count, key in enumerate(keys, 1) if pins and pins.is_covered_by_others(name, key)), default=0)
 
 
 def end(backend: object, name: str) -> bool:

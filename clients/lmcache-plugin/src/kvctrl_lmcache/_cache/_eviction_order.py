@@ -1,0 +1,102 @@
+"""Keeps pinned chunks out of a cache's eviction order.
+
+For each chunk that it stores, LMCache scans that order for the first one that it can evict. Pinned chunks would collect at its
+beginning, and every store would pass all of them. Here, a policy never sees them, and gets them back as new chunks.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Any
+
+from .._lmcache import Key
+from ._eviction_holds import Hold
+
+
+class Chunks(dict[Key, Any]):
+    """The pages or files of a cache, which LMCache only assigns and pops. The cache's lock guards them."""
+
+    def __init__(self, policy: Any) -> None:
+        super().__init__()
+        self.unpinned: OrderedDict[Key, Any] = OrderedDict()  # in the policy's order, if it has one
+        self._policy = policy
+        self._pins: dict[Key, int] = {}
+
+    def __setitem__(self, key: Key, copy: object) -> None:
+        self.pop(key, None)
+        super().__setitem__(key, copy)
+        self._enter_order(key)
+
+    def __delitem__(self, key: Key) -> None:
+        self.pop(key)
+
+    def pop(self, key: Key, *default: Any) -> Any:
+        if key in self and not self._pins.pop(key, 0):
+            self._leave_order(key)
+        return super().pop(key, *default)
+
+    def pin(self, key: Key, copy: object) -> None:
+        if self.get(key) is copy:
+            if key not in self._pins:
+                self._leave_order(key)
+            self._pins[key] = self._pins.get(key, 0) + 1
+
+    def unpin(self, key: Key, copy: object) -> None:
+        if self.get(key) is copy and key in self._pins:
+            self._pins[key] -= 1
+            if not self._pins[key]:
+                del self._pins[key]
+                self._enter_order(key)
+
+    def _enter_order(self, key: Key) -> None:
+        self.unpinned[key] = self[key]
+        self._policy.update_on_put(key)
+
+    def _leave_order(self, key: Key) -> None:
+        del self.unpinned[key]
+        self._policy.update_on_force_evict(key)
+
+
+class Policy:
+    """Shows one of LMCache's policies only the chunks that are not pinned."""
+
+    def __init__(self, policy: Any) -> None:
+        self._policy = policy
+
+    def init_mutable_mapping(self) -> Chunks:
+        return Chunks(self._policy)
+
+    def get_evict_candidates(self, chunks: Chunks, num_candidates: int = 1) -> list[Key]:
+        candidates: list[Key] = self._policy.get_evict_candidates(chunks.unpinned, num_candidates)
+        return candidates
+
+    def update_on_hit(self, key: Key, chunks: Chunks) -> None:
+        """It skips a chunk that was removed after its lookup, for which every later lookup would otherwise fail."""
+        if key in chunks.unpinned:
+            self._policy.update_on_hit(key, chunks.unpinned)
+
+    def update_on_put(self, key: Key) -> None:
+        """Chunks reports it, once the chunk has arrived."""
+
+    def update_on_force_evict(self, key: Key) -> None:
+        """Chunks reports it."""
+
+
+def create_policy(original: Callable[..., Any], *args: object) -> Policy:
+    return Policy(original(*args))
+
+
+def set_aside(chunks: Chunks, lock: AbstractContextManager[object], hold: Hold | None) -> Hold | None:
+    """Returns a hold that also keeps its chunk out of the order."""
+    if hold is None:
+        return None
+
+    def release() -> None:
+        with lock:
+            chunks.unpin(hold.key, hold.copy)
+        hold.release()
+
+    with lock:
+        chunks.pin(hold.key, hold.copy)
+    return replace(hold, release=release)
