@@ -23,7 +23,7 @@ class DisksTest:
         self._yaml = f"local_disk: {self._root}\nmax_local_disk_size: 1\n"
 
     def run(self) -> None:
-        for scenario in self.rolling_update, self.earlier_runs:
+        for scenario in self.rolling_update, self.earlier_runs, self.delete_after_restart:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
 
@@ -63,6 +63,20 @@ class DisksTest:
         fixture.kvctrld("clear", f"{engine.name}/{DISK}")
         expect("files after the clear", self._chunks() | {path for path in self._root.iterdir() if path.is_file()}, unrelated)
         eventually("number of directories", lambda: len(list(self._root.glob("kvctrl-*"))), 2, seconds=180)
+
+    def delete_after_restart(self) -> None:
+        """A delete removes the prompt's files of an engine that has just exited, without waiting for the next sweep."""
+        fixture = self._fixture
+        others = self._chunks()
+        old = fixture.add_engine("vllm-restarted", yaml=self._yaml)
+        prompt = self._outputs.store(old, "deleted")
+        eventually("number of new files", lambda: len(self._chunks() - others), PROMPT_CHUNKS)
+        files = self._chunks() - others
+        new = fixture.add_engine("vllm-successor", yaml=self._yaml)
+        fixture.kill_engine(old)
+        fixture.kvctrld("delete", new.name, prompt.flag)
+        expect("files of the deleted prompt", self._chunks() & files, set())
+        self._outputs.check(new, prompt, cached=0)
 
     def _check_from_disk(self, engine: Engine, prompt: Prompt) -> None:
         self._fixture.kvctrld("clear", engine.name)

@@ -75,9 +75,13 @@ def tokens(prompt: str) -> Tokens:
     return list(map(ord, prompt))
 
 
+class Chunk(str):
+    chunk_hash = 0
+
+
 def chunks_of(prompt: list[int]) -> list[tuple[int, int, str]]:
     """Returns the start, the end and the key of each chunk."""
-    return [(i, i + 1, chr(token)) for i, token in enumerate(prompt)]
+    return [(i, i + 1, Chunk(chr(token))) for i, token in enumerate(prompt)]
 
 
 class ClearingTest(unittest.IsolatedAsyncioTestCase):

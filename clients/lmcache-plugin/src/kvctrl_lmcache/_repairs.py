@@ -73,7 +73,7 @@ REPAIRS = (
            Wrap("LocalCPUBackend.allocate", "_cache._cpu.allocate"),
            Wrap("LocalDiskBackend.batched_get_blocking", "_cache._disk.batched_get_blocking")),
     Repair(ENGINE, "Engines with the same local_disk load and evict each other's files, and those of earlier runs stay forever",
-           Wrap("LocalDiskBackend.__init__", "_cache._directories.create_disk"),
+           Wrap("LocalDiskBackend.__init__", "_cache._disk.create_disk"),
            Wrap("LocalDiskBackend.close", "_cache._directories.close_disk")),
     Repair(ENGINE, "A missing file crashes the engine, and a truncated one gives a wrong answer",
            Wrap("LocalDiskBackend.read_file", "_cache._disk.read_file"),

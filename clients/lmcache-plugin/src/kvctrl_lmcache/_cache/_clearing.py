@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import cast
 
 from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
@@ -19,7 +19,7 @@ BATCH_FILES = 1000  # how many files it examines before it deletes them
 
 
 async def clear_prompt(engine: Engine, prompt: Tokens, location: str, seconds: float) -> int:
-    """Removes a prompt's chunks from one location, and returns the number of their tokens."""
+    """Removes a prompt's chunks from one location, and returns the number of their tokens. It does not count the files of earlier runs."""
     backend = _backend(engine, location)
     if backend is None:
         return 0
@@ -32,8 +32,8 @@ async def clear_prompt(engine: Engine, prompt: Tokens, location: str, seconds: f
     disk = cast(DiskBackend, backend)
     keys = {disk._key_to_path(key): key for key in last_first}
     clear = _DiskClear(disk, engine.config.chunk_size, seconds)
-    await clear.run(last_first, iter(keys))
-    return sum(lengths[keys[path]] for path in clear.removed)
+    await clear.run(last_first, chain(keys, _files.earlier_paths(disk.path, last_first)))
+    return sum(lengths[keys[path]] for path in clear.removed if path in keys)
 
 
 async def clear_disk(engine: Engine, seconds: float) -> int:

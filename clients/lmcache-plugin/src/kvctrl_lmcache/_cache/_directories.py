@@ -1,65 +1,78 @@
 """Gives each rank a directory of its own in local_disk, and deletes those of the ranks that have exited.
 
 Engines give their files the same names whatever their weights, so in a shared directory, they would load and evict each other's.
-LMCache never reads the files of an earlier run, so a directory is used only once. Its rank holds a lock in it until it exits.
+LMCache never reads the files of an earlier run, so a directory is used only once.
 """
 
 import contextlib
-import fcntl
+import errno
 import logging
 import os
 import re
 import shutil
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from weakref import WeakKeyDictionary
 
 from .._lmcache import DiskBackend
+from . import _locks
 
 NAME = re.compile(r"kvctrl-[0-9a-f]{32}")
-LOCK = "lock"
 SWEEP_SECONDS = 60.0  # In a rolling update, the old engine exits after the new one has started.
+RENEW_SECONDS = 60.0
 
 _logger = logging.getLogger(__package__)
 
 
 class _Claim:
-    """A rank's hold on its directory."""
+    """A rank's hold on its directory. Two threads serve it until it is released, because deleting many files can outlast a lease."""
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.is_released = threading.Event()
         self._lock = lock_new(path)
 
-    def renew(self) -> None:
+    def restore(self) -> None:
         """If several threads try at once, all but one fail."""
         self._lock, old = lock_new(self.path), self._lock
-        os.close(old)
+        _close(old)
 
-    def keep(self, needs_room: bool) -> None:
-        """Runs in a thread until the claim is released. Deleting many files can take minutes, for which the start should not wait."""
+    def keep(self, forget_chunks: Callable[[], None]) -> None:
+        while not self.is_released.wait(RENEW_SECONDS):
+            with contextlib.suppress(OSError):
+                try:
+                    _locks.renew(self.path)
+                except FileNotFoundError:
+                    if not os.path.exists(self.path):  # Someone has emptied local_disk, or the rank was frozen for longer than its lease.
+                        forget_chunks()
+                        self.restore()
+        _close(self._lock)
+
+    def sweep_others(self, needs_room: bool) -> None:
         if needs_room:
-            sweep(os.path.dirname(self.path))
+            sweep(self.path)
         while not self.is_released.wait(SWEEP_SECONDS):
-            sweep(os.path.dirname(self.path))
-        os.close(self._lock)
+            sweep(self.path)
 
 
 _claims: WeakKeyDictionary[DiskBackend, _Claim] = WeakKeyDictionary()
 
 
-def create_disk(original: Callable[..., None], disk: DiskBackend, *args: object, **kwargs: object) -> None:
+def create_disk(forget: Callable[[DiskBackend], None], original: Callable[..., None], disk: DiskBackend, *args: object, **kwargs: object) -> None:
+    """It calls forget if the rank loses its directory."""
     original(disk, *args, **kwargs)
-    root = disk.path
+    root, path = disk.path, new_path(disk.path)
     try:
-        claim = _Claim(new_path(root))
+        claim = _Claim(path)
     except OSError:  # The files of earlier runs may have filled the disk.
-        sweep(root)
-        claim = _Claim(new_path(root))
-    disk.path, _claims[disk] = claim.path, claim
+        sweep(path)
+        claim = _Claim(path)
+    disk.path, _claims[disk] = path, claim
     needs_room = shutil.disk_usage(root).free < disk.max_cache_size
-    threading.Thread(target=claim.keep, args=(needs_room,), name="kvctrl-disk", daemon=True).start()
+    threading.Thread(target=claim.keep, args=(lambda: forget(disk),), name="kvctrl-disk", daemon=True).start()
+    threading.Thread(target=claim.sweep_others, args=(needs_room,), name="kvctrl-disk", daemon=True).start()
 
 
 def close_disk(original: Callable[..., None], disk: DiskBackend) -> None:
@@ -71,51 +84,58 @@ def restore(disk: DiskBackend) -> None:
     """Creates the rank's directory again if someone has emptied local_disk."""
     if not os.path.exists(disk.path):
         with contextlib.suppress(OSError):
-            _claims[disk].renew()
+            _claims[disk].restore()
 
 
 def new_path(root: str) -> str:
     return os.path.join(root, f"kvctrl-{uuid.uuid4().hex}")
 
 
-def lock_new(path: str) -> int:
+def lock_new(path: str) -> int | None:
     """Creates a directory, and returns the descriptor of its lock. It gets its name only once it is locked, so no sweep can come between."""
     os.mkdir(draft := new_path(os.path.dirname(path)) + ".new")
-    lock = os.open(os.path.join(draft, LOCK), os.O_RDWR | os.O_CREAT, 0o644)
+    lock = None
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-    except OSError as error:
-        _logger.warning("kvctrl-lmcache cannot lock %s, so you must delete it after this engine has exited: %s", path, error)
-        os.remove(os.path.join(draft, LOCK))
-    try:
+        try:
+            lock = _locks.acquire(draft)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            _logger.warning("kvctrl-lmcache cannot lock %s, so you must delete it after this engine has exited: %s", path, error)
         os.rename(draft, path)
     except OSError:
-        os.close(lock)
+        _close(lock)
         shutil.rmtree(draft)
         raise
     return lock
 
 
-def abandoned(root: str) -> Iterator[str]:
-    """Yields the directories whose ranks have exited."""
+def _close(lock: int | None) -> None:
+    if lock is not None:
+        os.close(lock)
+
+
+def abandoned(own: str) -> Iterator[str]:
+    """Yields the directories beside a rank's own whose ranks have exited."""
+    root = os.path.dirname(own)
+    try:
+        now = _locks.renew(own)
+    except OSError:
+        now = time.time()
     try:
         names = os.listdir(root)
     except OSError:
         return
     for name in filter(NAME.fullmatch, names):
-        try:
-            with open(os.path.join(root, name, LOCK), "rb") as lock:
-                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except OSError:
-            continue
-        yield os.path.join(root, name)
+        if (directory := os.path.join(root, name)) != own and _locks.has_exited(directory, now):
+            yield directory
 
 
-def sweep(root: str) -> None:
+def sweep(own: str) -> None:
     """Deletes a lock last, so that another rank can finish a sweep that has been cut short."""
-    for directory in abandoned(root):
+    for directory in abandoned(own):
         with contextlib.suppress(OSError):  # It belongs to another user, or another rank has been faster.
-            for name in set(os.listdir(directory)) - {LOCK}:
+            for name in set(os.listdir(directory)) - {_locks.NAME}:
                 with contextlib.suppress(FileNotFoundError):
                     os.remove(os.path.join(directory, name))
             shutil.rmtree(directory)

@@ -11,6 +11,18 @@ from . import _cpu, _directories, _pins, _trash
 _logger = logging.getLogger(__package__)
 
 
+def create_disk(original: Callable[..., None], disk: DiskBackend, *args: object, **kwargs: object) -> None:
+    _directories.create_disk(_forget_all, original, disk, *args, **kwargs)
+
+
+def _forget_all(disk: DiskBackend) -> None:
+    """Turns chunks whose files are gone into misses. Otherwise, a request for each would fail."""
+    with disk.disk_lock:
+        keys = list(disk.dict)
+    _pins.cut(disk, keys)
+    discard(disk, keys)
+
+
 def evict(disk: DiskBackend, keys: Iterable[Key]) -> None:
     """Removes chunks, except those that are held."""
     with disk.disk_lock:

@@ -9,7 +9,7 @@ from .._lmcache import DiskBackend, Key
 from . import _directories, _disk
 
 # The model, the number of ranks, the rank, the hash, the data type, and optionally a layer and tags.
-NAME = re.compile(r".+@\d+@(?P<rank>\d+)@-?[0-9a-f]+@(half|double|bool|(b?float|u?int|fp8)(\d+|_e\dm\d\w*)?)(@\d+)?(@[^@]+%[^@]*)*\.pt")
+NAME = re.compile(r".+@\d+@(?P<rank>\d+)@(?P<hash>-?[0-9a-f]+)@(half|double|bool|(b?float|u?int|fp8)(\d+|_e\dm\d\w*)?)(@\d+)?(@[^@]+%[^@]*)*\.pt")
 
 
 def paths_to_clear(directory: str, rank: int) -> Iterator[str]:
@@ -19,9 +19,16 @@ def paths_to_clear(directory: str, rank: int) -> Iterator[str]:
     """
     root = os.path.dirname(directory)
     yield from _chunk_files(directory)
-    for abandoned in _directories.abandoned(root):
+    for abandoned in _directories.abandoned(directory):
         yield from _chunk_files(abandoned)
     yield from _chunk_files(root, rank)
+
+
+def earlier_paths(directory: str, keys: Iterable[Key]) -> Iterator[str]:
+    """Yields the files that ranks which have exited have left of these chunks. Their names also depend on the settings of those runs."""
+    hashes = {f"{key.chunk_hash:x}" for key in keys}
+    for abandoned in _directories.abandoned(directory):
+        yield from (path for path in _chunk_files(abandoned) if (match := NAME.fullmatch(os.path.basename(path))) and match["hash"] in hashes)
 
 
 def _chunk_files(directory: str, rank: int | None = None) -> Iterator[str]:
