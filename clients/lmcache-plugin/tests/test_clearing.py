@@ -135,7 +135,7 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(await self.clear("abcd", location), 2)
         self.assertEqual(await self.clear_disk(), 2)
         self.assertEqual(self.contents(), Contents(memory="abef", disk="ab"))
-        self.assertEqual(_pins.run(self.engine, tokens("ab"), ";unpin", "unpin"), 4)
+        self.assertEqual(_pins.run(self.engine, [], ";unpin-all", "unpin"), _pins.Response(4))
         self.assertEqual(await self.clear("abcd", CPU), 2)
         self.assertEqual(await self.clear("abcd", DISK), 2)
         self.assertEqual(self.contents(), Contents(memory="ef", disk=""))

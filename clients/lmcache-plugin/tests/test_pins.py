@@ -31,6 +31,9 @@ class PinsTest(unittest.TestCase):
         self.loop.run_until_complete(asyncio.sleep(0))
 
     def pin(self, prompt: str, ttl: float | None = None) -> int:
+        return self.respond_to_pin(prompt, ttl).num_tokens
+
+    def respond_to_pin(self, prompt: str, ttl: float | None = None) -> _pins.Response:
         chunks = ((length, hold_page(self.memory.backend, key(chunk))) for length, chunk in enumerate(prompt, 1))
         return self.pins.pin(list(map(ord, prompt)), chunks, ttl, command_id=prompt)
 
@@ -38,23 +41,21 @@ class PinsTest(unittest.TestCase):
         return self.pins.unpin(list(map(ord, prompt)))
 
     def command(self, target: str) -> Any:
-        """Runs a command without tokens on an engine that has only a CPU cache, and returns the fields of its response."""
+        """Runs a command without tokens on an engine that has only a CPU cache, and returns its response."""
         engine = SimpleNamespace(storage_manager=SimpleNamespace(storage_backends={CPU: self.memory}))
         with mock.patch.dict(_pins._by_backend, {self.memory: self.pins}):
-            return _pins.respond(dict, _pins.run(cast(Engine, engine), [], target, "command"))
+            return _pins.run(cast(Engine, engine), [], target, "command")
 
     def page(self, after: str = "", location: str = CPU) -> Any:
         """Returns one page of the list of pins."""
-        return json.loads(self.command(f"{location};list={after}")["kvctrl_pins"])
+        return json.loads(self.command(f"{location};list={after}").kvctrl_pins)
 
     def listed(self) -> dict[str, tuple[int, float | None]]:
         """Returns the pinned tokens and the remaining TTL of each prompt."""
         return {pin["id"]: (pin["tokens"], pin["ttl"]) for pin in self.page()["pins"]}
 
     def test_pins_the_cached_prefix(self) -> None:
-        pinned = self.pin("ab?c")
-        self.assertEqual(pinned, 2)
-        self.assertIs(type(pinned), int)  # It is not Limited.
+        self.assertEqual(self.respond_to_pin("ab?c"), _pins.Response(2))
         self.assertEqual(self.memory.held(), "ab")
         self.assertEqual(self.unpin("ab?c"), 2)
         self.assertEqual(self.unpin("ab?c"), 0)
@@ -91,10 +92,9 @@ class PinsTest(unittest.TestCase):
                 self.assertEqual(seen, held)
 
     def test_limit_counts_shared_chunks_once(self) -> None:
-        results = [self.pin(prompt) for prompt in ("abc", "abd", "abc", "abef", "g")]
-        self.assertEqual(results, [3, 3, 3, 2, 0])
-        is_limited = [isinstance(tokens, _pins.Limited) for tokens in results]
-        self.assertEqual(is_limited, [False, False, False, True, True])
+        results = [self.respond_to_pin(prompt) for prompt in ("abc", "abd", "abc", "abef", "g")]
+        self.assertEqual([result.num_tokens for result in results], [3, 3, 3, 2, 0])
+        self.assertEqual([result.kvctrl_limited for result in results], [False, False, False, True, True])
         self.assertEqual(self.memory.held(), "abcd")
 
     def test_number_of_pins_is_limited(self) -> None:
@@ -169,7 +169,7 @@ class PinsTest(unittest.TestCase):
         for i in range(_pins.PAGE_SIZE + 1):
             chunks = [(2**21, hold_page(self.memory.backend, key("a")))]
             self.pins.pin([i], chunks, 316_224_000.001, command_id="\0" * 1000)
-        page = self.command(f"{CPU};list=")["kvctrl_pins"]
+        page = self.command(f"{CPU};list=").kvctrl_pins
         self.assertLess(len(page.encode()), 2**20 - 1000)
 
     def test_releases_all_pins(self) -> None:
@@ -177,9 +177,9 @@ class PinsTest(unittest.TestCase):
             with self.subTest(location=location):
                 self.pin("abc", ttl=5)
                 self.pin("ad")
-                self.assertEqual(self.command(f"{DISK};unpin-all")["num_tokens"], 0)
+                self.assertEqual(self.command(f"{DISK};unpin-all").num_tokens, 0)
                 self.assertEqual(self.memory.held(), "abcd")
-                self.assertEqual(self.command(f"{location};unpin-all")["num_tokens"], 5)
+                self.assertEqual(self.command(f"{location};unpin-all").num_tokens, 5)
                 self.assertEqual(self.memory.held(), "")
                 self.assertEqual(self.pin("abc"), 3)
                 self.advance(5)  # The earlier pin's timer must not end this one.
@@ -205,6 +205,10 @@ class PinsTest(unittest.TestCase):
             self.assertLessEqual(len(self.memory.held()), 4)
             listed_lengths = {name: tokens for name, (tokens, _) in self.listed().items()}
             self.assertEqual(listed_lengths, {name: len(prefix) for name, prefix in prefixes.items()})
+
+    def test_other_locations_are_left_to_lmcache(self) -> None:
+        for target in "RemoteBackend", "RemoteBackend;unpin", "", ";unpin":
+            self.assertIsNone(self.command(target))
 
     def test_parses_only_a_positive_ttl(self) -> None:
         self.assertEqual(_pins.parse_ttl("ttl=90.5"), 90.5)

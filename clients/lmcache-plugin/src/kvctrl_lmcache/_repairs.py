@@ -40,15 +40,13 @@ REPAIRS = (
     Repair(ENGINE, "An idle worker polls for events",
            Wrap("BatchedMessageSender._start_background_thread", "_worker._events.start_sender"),
            Wrap("BatchedMessageSender.add_kv_op", "_worker._events.add_event")),
-    Repair(ENGINE, "A worker obeys commands that are late, or meant for another. A clear ignores its tokens, and does nothing on a disk",
-           Wrap("LMCacheWorker.handle_request", "_worker._command_socket.handle_request", "worker")),
+    Repair(ENGINE, "A worker obeys commands that are late, or meant for another. A clear ignores its tokens, and does nothing on a disk. "
+                   "Pins never end, and can fill a cache",
+           Wrap("LMCacheWorker.handle_request", "_worker._command_socket.handle_request")),
 
     # The in-process engine: its cache
     Repair(ENGINE, "Engines find chunks that they cannot read, or that LMCache issue 4463 has corrupted",
            Wrap("TokenDatabase._make_key_by_hash", "_sharing._keys.make_key_by_hash")),
-    Repair(ENGINE, "Pins never end, and can fill a cache",
-           Extend("worker.PinWorkerRetMsg", kvctrl_limited=False, kvctrl_pins=""),
-           Wrap("worker.PinWorkerRetMsg", "_cache._pins.respond")),
     Repair(ENGINE, "A move or a compression ends the pins of other prompts, without a word",
            Extend("worker.MoveWorkerRetMsg", kvctrl_ended_pin=False, kvctrl_pinned_tokens=0),
            Extend("worker.CompressWorkerRetMsg", kvctrl_ended_pin=False, kvctrl_pinned_tokens=0),

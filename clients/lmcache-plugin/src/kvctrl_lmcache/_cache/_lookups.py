@@ -11,7 +11,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Entry, Key, StorageManager, Tensor, Tokens
-from . import _cpu, _lossy, _notes, _pins
+from . import _cpu, _lossy, _notes
 from ._eviction_holds import hold_file, hold_page
 from ._promised_chunks import Promise, Promises
 
@@ -59,8 +59,6 @@ def lookup(original: Callable[..., int], engine: Engine, tokens: Tokens | None =
     def run(pin: bool) -> int:
         return original(engine, tokens, hashes, offsets, search_range, lookup_id, pin, request_configs)
 
-    if pin and tokens is not None and search_range and _pins.is_command(engine, search_range):
-        return _pins.run(engine, tokens, search_range[0], lookup_id or "")
     if not pin or lookup_id is None or engine.use_layerwise:
         return run(pin)
     promise = _promises(engine).open(lookup_id)

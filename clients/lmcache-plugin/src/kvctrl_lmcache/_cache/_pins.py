@@ -5,8 +5,6 @@ LocalCPUBackend;ttl=90.5    pins it for that many seconds
 LocalCPUBackend;unpin       releases its pin
 LocalCPUBackend;unpin-all   releases all pins of the cache, or of both caches if the location is empty
 LocalCPUBackend;list=AFTER  lists the pins whose prompt digests sort after AFTER, one page at a time
-
-The suffix ;clear never arrives here: see _worker/_command_socket.py.
 """
 
 import hashlib
@@ -30,14 +28,13 @@ PAGE_SIZE, MAX_COMMAND_ID = 1000, 150  # These keep a page below 1 MiB, which is
 UNPIN, UNPIN_ALL, LIST = "unpin", "unpin-all", "list="
 
 
-class Limited(int):
-    """The length of a prefix that a limit has cut short."""
+@dataclass(frozen=True)
+class Response:
+    """The fields of a pin command's response."""
 
-
-class Listing(int):
-    """The result of a listing. LMCache passes nothing but a number from a command to its response."""
-
-    page: str  # in JSON
+    num_tokens: int = 0
+    kvctrl_limited: bool = False  # A limit has cut the prefix short.
+    kvctrl_pins: str = ""  # a page of the list, in JSON
 
 
 class Removal(int):
@@ -70,7 +67,7 @@ class Pins:
         self._by_chunk: dict[Key, set[_Pin]] = {}
         self._lock = threading.Lock()  # It is taken before those of the backends.
 
-    def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> int:
+    def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> Response:
         """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
         name = digest(prompt)
         with self._lock:
@@ -89,7 +86,7 @@ class Pins:
             if pin.chunks:
                 self._pins[name] = pin
                 pin.timer = None if ttl is None else self._loop.call_later(ttl, self.end, name)
-            return Limited(pin.tokens) if is_limited else pin.tokens
+            return Response(pin.tokens, is_limited)
 
     def unpin(self, prompt: Tokens) -> int:
         """Returns the length of the prefix that was pinned."""
@@ -158,23 +155,15 @@ class Pins:
 _by_backend: WeakKeyDictionary[object, Pins] = WeakKeyDictionary()
 
 
-def is_command(engine: Engine, search_range: list[str] | None) -> bool:
-    """Reports whether a lookup is the worker's way of running a pin command that the plugin handles."""
-    if engine.lmcache_worker is None or threading.current_thread() is not engine.lmcache_worker.thread:
-        return False
-    if search_range is None or len(search_range) != 1:
-        return False
-    location, _, option = search_range[0].partition(";")
-    return location in (CPU, DISK) or (location, option) == ("", UNPIN_ALL)
-
-
-def run(engine: Engine, prompt: Tokens, target: str, command_id: str) -> int:
-    """Runs the command for one of the targets in the module's docstring."""
+def run(engine: Engine, prompt: Tokens, target: str, command_id: str) -> Response | None:
+    """Runs the command for one of the targets in the module's docstring. It returns None for another location."""
     location, _, option = target.partition(";")
+    if location not in (CPU, DISK) and (location, option) != ("", UNPIN_ALL):
+        return None
     if option == UNPIN:
-        return sum(pins.unpin(prompt) for pins in _existing(engine, location))
+        return Response(sum(pins.unpin(prompt) for pins in _existing(engine, location)))
     if option == UNPIN_ALL:
-        return sum(pins.unpin_all() for pins in _existing(engine, location))
+        return Response(sum(pins.unpin_all() for pins in _existing(engine, location)))
     if option.startswith(LIST):
         return _list(engine, location, option.removeprefix(LIST))
     return _pin(engine, prompt, location, parse_ttl(option) if option else None, command_id)
@@ -188,17 +177,15 @@ def _existing(engine: Engine, location: str) -> list[Pins]:
     return [_by_backend[backends[name]] for name in (CPU, DISK) if location in (name, "") and backends.get(name) in _by_backend]
 
 
-def _list(engine: Engine, location: str, after: str) -> Listing:
+def _list(engine: Engine, location: str, after: str) -> Response:
     page = next((pins.page(after) for pins in _existing(engine, location)), {"pins": [], "more": False})
-    listing = Listing()
-    listing.page = json.dumps(page, ensure_ascii=False, separators=(",", ":"))
-    return listing
+    return Response(kvctrl_pins=json.dumps(page, ensure_ascii=False, separators=(",", ":")))
 
 
-def _pin(engine: Engine, prompt: Tokens, location: str, ttl: float | None, command_id: str) -> int:
+def _pin(engine: Engine, prompt: Tokens, location: str, ttl: float | None, command_id: str) -> Response:
     backend = engine.storage_manager.storage_backends.get(location) if engine.is_healthy() else None
     if backend is None or engine.lmcache_worker is None:
-        return 0
+        return Response()
     hold: Callable[[Key], Hold | None]
     if location == CPU:
         cpu = cast(CPUBackend, backend)
@@ -238,11 +225,6 @@ def covers(backend: object, copy: object) -> bool:
     """Reports whether a pin holds a page or a file."""
     pins = _by_backend.get(backend)
     return pins is not None and pins.covers(copy)
-
-
-def respond(message: Callable[..., object], num_tokens: int) -> object:
-    page = num_tokens.page if isinstance(num_tokens, Listing) else ""
-    return message(num_tokens=int(num_tokens), kvctrl_limited=isinstance(num_tokens, Limited), kvctrl_pins=page)
 
 
 def respond_to_removal(message: Callable[..., object], num_tokens: int) -> object:
