@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import signal
+import statistics
 import time
 from collections.abc import Collection
 
@@ -16,6 +18,7 @@ from real_vllm.in_process_fixture import CPU, DISK
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
 from real_vllm.launcher import Launcher
 from real_vllm.model import CHUNK_TOKENS, Model
+from real_vllm.mp_recipe import SERVED_MODEL
 from real_vllm.outputs import (
     DO_NOT_STORE,
     HIT,
@@ -37,10 +40,11 @@ from real_vllm.sharing_moves import TEST_PLUGINS
 from real_vllm.variants import PLAIN, tenant
 
 # Each step can run alone.
-OWN_STEPS = ("reads", "scopes", "lossy", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
+OWN_STEPS = ("reads", "scopes", "lossy", "step_cost", "one_handshake", "aborted_read", "expired_loan", "frozen_peer", "failover", "crowd",
              "other_weights", "other_model", "unmodified_peer", "upgraded_and_killed_peer", "two_ranks", "defaults", "mla",
              "data_parallel", "new_weights")
 STEPS = ("example", *peers_faults.STEPS, *OWN_STEPS)
+WAITING_REQUESTS, TIMED_STEPS = 16, 60
 COMPUTE_SECONDS = 12  # what a request may take on a busy machine, apart from its wait for a read
 
 
@@ -124,6 +128,47 @@ class PeersTest:
 
     def lossy(self) -> None:
         LossyTest(self._fixture).run()
+
+    def step_cost(self) -> None:
+        """Compares a decoding step beside requests that wait for their reads with one of an engine that does not read."""
+        fixture = self._fixture
+        prompt = fixture.held_by(fixture.a)
+        flags = "--served-model-name", SERVED_MODEL
+        reader = fixture.add_engine("vllm-reader", *flags, yaml=reads_yaml() + "lookup_timeout_ms: 600000\n")
+        plain = fixture.add_engine("vllm-plain", *flags)
+        with contextlib.ExitStack() as waiting, fixture.holding_transfer(reader):
+            for _ in range(WAITING_REQUESTS):
+                waiting.enter_context(traffic.open_request(reader, prompt.tokens, **DO_NOT_STORE))
+            traffic.wait_waiting(reader, WAITING_REQUESTS)
+            with_reads, without = self._time_steps(reader, WAITING_REQUESTS), self._time_steps(plain, 0)
+        print(f"    a step takes the scheduler {with_reads[0] * 1000:.2f} ms of CPU time with {WAITING_REQUESTS} reads, "
+              f"and {without[0] * 1000:.2f} ms with reads off", flush=True)
+        expect("round trips of a step with reads and without", (with_reads[1], without[1]), (1, 0))
+        for engine in reader, plain:
+            fixture.stop_engine(engine)
+
+    def _time_steps(self, engine: Engine, waiting: int) -> tuple[float, int]:
+        """Returns the scheduler's median CPU time in a step, and the most round trips."""
+        probes = self._fixture.probes[engine]
+        with probes.enabled("steps"):
+            request(engine, SUFFIX, max_tokens=TIMED_STEPS)
+            seconds, round_trips = zip(*probes.steps(waiting))
+        return statistics.median(seconds), max(round_trips)
+
+    def one_handshake(self) -> None:
+        """Only the first read and the first move to a peer shake hands."""
+        fixture = self._fixture
+        a, b = fixture.a, fixture.b
+
+        def read_and_move() -> int:
+            fixture.check_read(b, fixture.held_by(a))
+            moved = fixture.held_by(b, "moved")
+            fixture.command(moved, "move", b.name, a.name)
+            self._outputs.check(a, moved)
+            return fixture.probes[b].handshakes()
+
+        totals = [read_and_move() for _ in range(4)]  # On a busy machine, a late probe can repeat the handshake.
+        expect(f"whether a later round has added no handshake to {totals}", len(set(totals)) < len(totals), True)
 
     def aborted_read(self) -> None:
         """The read ends without its request, and the lent pages survive a turnover of the holder's cache."""

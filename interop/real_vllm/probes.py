@@ -56,6 +56,14 @@ class Probes(Switches):
         finally:
             shutil.rmtree(loads)
 
+    def handshakes(self) -> int:
+        return len((self._dir / "handshakes").read_text().split()) if self.has("handshakes") else 0
+
+    def steps(self, waiting: int) -> list[tuple[float, int]]:
+        """Returns the CPU time and the round trips of each step with this many waiting requests, while the switch steps is on."""
+        rows = [line.split() for line in (self._dir / "steps").read_text().splitlines()]
+        return [(float(seconds), int(round_trips)) for seconds, round_trips, count in rows if int(count) == waiting]
+
     def queued_events(self) -> int:
         return int((self._dir / "queued-events").read_text())
 

@@ -94,6 +94,7 @@ class Rank:
         self.weights = _weights.of(cast(CPUBackend, self.local_cpu_backend))
         self.weights.identity = _weights.Identity("settings", checksum)
         self.stores: dict[str, str] = {DISK: ""}  # the chunks in each location other than the CPU cache
+        self.connections: list[mock.Mock] = []  # those that it has opened to its peers
         self.transfers = 0  # the number of transfers that this rank has started
 
         # Tests set these to inject faults.
@@ -157,9 +158,12 @@ class Rank:
     async def read(self, prompt: str, known: int = 0, may_store: bool = False) -> str:
         """Returns the cache's chunks after the read has ended."""
         request = uuid.uuid4().hex
-        self.reader.start(request, cast(list[int], list(prompt)), known, may_store)
-        await until(lambda: not self.reader.is_reading(request))
+        self.start(request, prompt, known, may_store)
+        await until(lambda: request not in self.reader.poll()[0])
         return self.chunks()
+
+    def start(self, request: str, prompt: str, known: int = 0, may_store: bool = False) -> bool:
+        return self.reader.start(request, cast(list[int], list(prompt)), self.prefix(list(prompt)), known, may_store)
 
     def chunks(self) -> str:
         cache = self.local_cpu_backend.hot_cache
@@ -191,8 +195,13 @@ class Rank:
         return response
 
     def connect(self, address: str) -> object:
-        server = self.fleet if address == KVCTRL else self.fleet.ranks[address]
-        return SimpleNamespace(call=lambda request, _: server.respond(request), close=lambda: None)
+        def server() -> Fleet | Rank:
+            return self.fleet if address == KVCTRL else self.fleet.ranks[address]
+
+        connection = mock.Mock(call=lambda request, _: server().respond(request))
+        if address != KVCTRL:
+            self.connections.append(connection)
+        return connection
 
     async def shake_hands(self, peer: str, link: str) -> str:
         async def call(request: Message, _seconds: float) -> Message:

@@ -24,6 +24,9 @@ class LinksTest(unittest.IsolatedAsyncioTestCase):
         patch = mock.patch.object(_links, "_logger")
         self.logger = patch.start()
         self.addCleanup(patch.stop)
+        self.distrust = mock.patch.object(_links, "TRUST_SECONDS", 0)
+        self.distrust.start()
+        self.addCleanup(self.distrust.stop)
         self.fleet = Fleet()
         self.a: Any = self.fleet.add("a")
         self.b: Any = self.fleet.add("b")
@@ -44,6 +47,17 @@ class LinksTest(unittest.IsolatedAsyncioTestCase):
             rank.nixl_agent.break_connections()
             await self.transfer(rank)
             self.assertEqual(len(rank.nixl_agent.handles), 1)
+
+    async def test_connection_that_has_just_worked_is_probed_again_only_after_a_failure(self) -> None:
+        agent = self.a.nixl_agent
+        with mock.patch.object(_links, "TRUST_SECONDS", PATIENT), mock.patch.object(agent, "initialize_xfer", wraps=agent.initialize_xfer) as probes:
+            for _ in range(3):
+                await self.transfer(self.a)
+            self.assertEqual(probes.call_count, 1)
+            agent.break_connections()
+            with self.assertRaises(nixlRemoteDisconnectError):
+                await self.transfer(self.a)
+            await self.transfer(self.a)
 
     async def test_working_connection_is_never_replaced(self) -> None:
         endpoints = list(self.a.nixl_agent.endpoints.values())

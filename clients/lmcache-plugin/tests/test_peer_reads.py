@@ -17,7 +17,7 @@ from fakes import PAGE_BYTES
 from kvctrl_lmcache._cache._eviction_holds import hold_page
 from kvctrl_lmcache._lmcache import CPU, DISK
 from kvctrl_lmcache._moves import _transfer
-from kvctrl_lmcache._peers import _deferral, _lender, _locator, _metrics, _peer, _reader, _stores
+from kvctrl_lmcache._peers import _deferral, _idle, _lender, _locator, _metrics, _peer, _reader, _stores
 from kvctrl_lmcache._sharing import _weights
 
 
@@ -145,10 +145,10 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
     async def test_requests_do_not_wait_for_a_blocked_event_loop(self) -> None:
         reader = self.reader.reader
         for request in "12":  # The loop runs only when this test awaits something.
-            reader.start(request, cast(Any, list("abc")), 0, False)
+            self.reader.start(request, "abc")
         with mock.patch("time.monotonic", return_value=reader._reads["1"].need.deadline + 1e-6):
-            reader.start("3", cast(Any, list("abc")), 0, False)
-            self.assertEqual([reader.is_reading(request) for request in "23"], [False, False])
+            self.assertFalse(self.reader.start("3", "abc"))
+            self.assertEqual(reader.poll(), ([], []))
         await until(lambda: not any(read.is_running for read in reader._reads.values()))
         self.assertEqual(await self.reader.read("abc"), "abc")
 
@@ -226,6 +226,21 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.fleet.add("holder", "xyz")
         self.assertEqual(await self.reader.read("xyz"), "abcxyz")
 
+    async def test_keeps_its_connection_until_it_fails_or_is_idle(self) -> None:
+        def are_closed() -> list[bool]:
+            return [connection.close.called for connection in self.reader.connections]
+
+        for prompt in "a", "ab":
+            await self.reader.read(prompt)
+        self.assertEqual(are_closed(), [False])
+        self.holder.lost_requests = 1
+        await self.reader.read("abc")
+        self.assertEqual(are_closed(), [True])
+        with mock.patch.object(_idle, "IDLE_SECONDS", 0):
+            reader = self.fleet.add("second")
+            await reader.read("abc")
+            await until(lambda: all(connection.close.called for connection in reader.connections))
+
     async def test_late_offer_does_not_stay_lent(self) -> None:
         self.holder.late_responses = 1
         self.assertEqual(await self.reader.read("abc"), "")
@@ -302,12 +317,14 @@ class ReadTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(reader.held_pages(), 3)
         self.assertIn("until it restarts, because failed transfers", logs.output[-1])
 
-    async def test_burst_waits_inline_only_for_its_first_lookup(self) -> None:
-        with mock.patch("threading.Event.wait") as wait:
-            for request in "123":
-                self.reader.reader.start(request, cast(Any, list("xyz")), 0, False)
-        self.assertEqual(wait.call_count, 1)
-        await until(lambda: not any(map(self.reader.reader.is_reading, "123")))
+    async def test_start_waits_for_nothing_and_a_poll_reports_each_delivery_once(self) -> None:
+        reader = self.reader.reader
+        for request, prompt in ("hit", "abc"), ("same", "abc"), ("miss", "xyz"):
+            self.assertTrue(self.reader.start(request, prompt))
+        self.assertEqual((reader.poll(), self.fleet.lookups), ((["hit", "same", "miss"], []), 0))
+        await until(lambda: not any(read.is_running for read in reader._reads.values()))
+        self.assertFalse(self.reader.start("cached", "abc"))
+        self.assertEqual([reader.poll(), reader.poll()], [([], ["hit", "same"]), ([], [])])
 
     async def test_does_without_a_silent_kvctrl_for_a_while(self) -> None:
         self.fleet.is_silent = True
@@ -328,9 +345,11 @@ class LookupTest(unittest.TestCase):
 
     def test_scheduler_gets_an_answer_after_an_error(self) -> None:
         engine: Any = mock.Mock(storage_manager=None)
+        lmcache_lookup = mock.Mock(return_value=512)
         with self.assertLogs("kvctrl_lmcache", "ERROR"):
-            answer = _reader.answer_scheduler(mock.Mock(), mock.Mock(), engine, request_configs={_deferral.READ: 0})
-        self.assertEqual(answer, 0)
+            answer = _reader.answer_scheduler(mock.Mock(), lmcache_lookup, engine, request_configs={_deferral.READ: {"known": 0}})
+        self.assertEqual(answer, 512)
+        lmcache_lookup.assert_called_once_with(engine, request_configs=None)
 
 
 if __name__ == "__main__":

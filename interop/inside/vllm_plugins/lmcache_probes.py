@@ -8,6 +8,8 @@
     load-failed     is created by such a load
     await-abort     after such a load, the scheduler waits for a client to abort a request, and then deletes this file
     queued-events   gets the number of events that LMCache keeps after each store, with enable_kv_events
+    handshakes      gets a line for each handshake that the engine begins
+    steps           if it exists, gets a line for each step of one token: the scheduler's CPU time and round trips, and the waiting requests
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
     short-loans     while it exists, the pages that the engine lends to a reader return at once
 
@@ -48,6 +50,41 @@ def watch_transfers() -> None:
         return await original(self, buffers, *args, **kwargs)
 
     channel.async_batched_read = read
+
+
+def watch_handshakes() -> None:
+    handshake: Any = importlib.import_module("kvctrl_lmcache._peers._handshake")
+    original = handshake.initiate
+
+    def initiate(*args: Any) -> Any:
+        with open("handshakes", "a") as file:
+            print(args[2], file=file)
+        return original(*args)
+
+    handshake.initiate = initiate
+
+
+def watch_steps() -> None:
+    from vllm.v1.core.sched.scheduler import Scheduler
+    transport = in_process_module("rpc.zmq_transport").ZmqReqRepClientTransport
+    original_schedule, original_send = Scheduler.schedule, transport.send_and_recv_all
+    round_trips = 0
+
+    def send(self: Any, message: Any) -> Any:
+        nonlocal round_trips
+        round_trips += 1
+        return original_send(self, message)
+
+    def schedule(self: Any, *args: Any, **kwargs: Any) -> Any:
+        before, start = round_trips, time.thread_time()
+        output = original_schedule(self, *args, **kwargs)
+        seconds = time.thread_time() - start
+        if Path("steps").exists() and output.total_num_scheduled_tokens == 1:
+            with open("steps", "a") as file:
+                print(seconds, round_trips - before, self.get_request_counts()[1], file=file)
+        return output
+
+    Scheduler.schedule, transport.send_and_recv_all = schedule, send
 
 
 def rounded(chunk: Any) -> Any:
@@ -192,6 +229,7 @@ def register() -> None:
         watch_transfers()
         watch_loads()
         watch_events()
+        watch_steps()
         allow_failed_loads()
         allow_awaited_aborts()
         allow_own_blocks()
@@ -209,5 +247,6 @@ def register() -> None:
     if importlib.util.find_spec("kvctrl_lmcache"):
         allow_early_release()
         allow_short_loans()
+        watch_handshakes()
         watch_awaited_stores()
         plugin_switches.install()

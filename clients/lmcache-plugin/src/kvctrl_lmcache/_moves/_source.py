@@ -4,11 +4,7 @@ The source sends the addresses of its pages, and the destination reads them and 
 messages, the pages must not be reused.
 """
 
-import asyncio
-import concurrent.futures
-import contextlib
 import threading
-import time
 from collections.abc import Callable
 from types import ModuleType
 from typing import cast
@@ -19,11 +15,9 @@ import zmq
 from .._cache import _cpu, _disk, _pins
 from .._cache._eviction_holds import hold_file
 from .._lmcache import CPU, DISK, P2P, DiskBackend, Engine, Entry, Key, P2PBackend, Tokens
-from .._peers import _links
 from .._worker._fence import Name, name_of
-from . import _compatibility, _options
+from . import _compatibility, _options, _routes
 
-CONNECT_SECONDS = 15.0
 LATE_RESPONSE_SECONDS = 600.0
 
 
@@ -87,8 +81,9 @@ def _load_prefix(disk: DiskBackend, keys: list[Key]) -> list[Entry]:
 
 def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, destination: Name, keys: list[Key], pages: list[Entry]) -> None:
     """Has the destination read the pages, and raises an error unless it reports success."""
+    route = _routes.to(protocol, p2p, peer)
     request = protocol.BatchedLookupAndPutMsg(
-        sender_id=p2p.peer_init_url,
+        sender_id=route.link,
         kvctrl_source=_compatibility.describe_source(engine),
         kvctrl_instance=destination.instance,
         kvctrl_worker=destination.worker,
@@ -96,7 +91,12 @@ def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, 
         kvctrl_lossy=[i for i, page in enumerate(pages) if _cpu.is_lossy(page)],
         offsets=[page.get_num_tokens() for page in pages],
         mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))
-    socket = _connect(protocol, engine, p2p, peer, is_lossy=bool(request.kvctrl_lossy))
+    socket, capabilities = route.open()
+    try:
+        _compatibility.check_destination(engine, capabilities, peer, is_lossy=bool(request.kvctrl_lossy))
+    except RuntimeError:
+        socket.close()
+        raise
     socket.send(msgspec.msgpack.encode(request))
     if not socket.poll(p2p.socket_recv_timeout_ms):
         for page in pages:
@@ -105,10 +105,11 @@ def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, 
         # kvctrl matches "did not finish the transfer", so do not reword it.
         raise TimeoutError(f"the destination {peer} did not finish the transfer; the source keeps the prompt, and "
                            f"cannot reuse the memory of {len(pages)} chunks until the destination responds")
-    with socket:
-        outcome = msgspec.msgpack.decode(socket.recv())["type"]
+    outcome = msgspec.msgpack.decode(socket.recv())["type"]
     if outcome != protocol.BatchedLookupAndPutRetMsg.__name__:
+        socket.close()
         raise RuntimeError(outcome)  # See _destination.receive.
+    route.keep(socket)
 
 
 def _release_after_response(socket: zmq.Socket, peer: str, pages: list[Entry]) -> None:
@@ -117,44 +118,3 @@ def _release_after_response(socket: zmq.Socket, peer: str, pages: list[Entry]) -
             _cpu.release(pages)
         else:
             _cpu.leak(pages, f"{peer} never finished reading them")
-
-
-def _connect(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, is_lossy: bool) -> zmq.Socket:
-    """Returns a new socket on which the destination has just responded to an empty read.
-
-    Every attempt begins with a handshake, so that no earlier failure or restart affects it. The read keeps pages from being offered
-    to a destination that is hung, and reveals one with an older plugin, or none. Such a destination can also drop a request.
-    """
-    probe = protocol.BatchedLookupAndGetMsg(lookup_id="kvctrl-probe", receiver_id=p2p.peer_init_url, keys=[], mem_indexes=[])
-    unknown_sender = protocol.P2PErrorMsg(error_code=protocol.P2PErrorCode.REMOTE_XFER_HANDLER_NOT_INITIALIZED)
-    deadline, wait = time.monotonic() + CONNECT_SECONDS, 0.5
-    while (address := _shake_hands(protocol, p2p, peer, deadline)) is not None:
-        with contextlib.ExitStack() as cleanup:
-            socket = cleanup.enter_context(zmq.Context.instance().socket(zmq.REQ))
-            socket.linger = 0
-            socket.connect(f"tcp://{address}")
-            socket.send(msgspec.msgpack.encode(probe))
-            if socket.poll(int(max(min(wait, deadline - time.monotonic()), 0) * 1000)):
-                response = socket.recv()
-                if msgspec.msgpack.decode(response, type=protocol.P2PMsg) != unknown_sender:
-                    _compatibility.check_destination(engine, msgspec.msgpack.decode(response), peer, is_lossy)
-                    cleanup.pop_all()
-                    return socket
-        wait *= 2
-    # kvctrl matches "does not respond; nothing was transferred", so do not reword it.
-    raise TimeoutError(f"the destination {peer} does not respond; nothing was transferred ({_links.ADVICE})")
-
-
-def _shake_hands(protocol: ModuleType, p2p: P2PBackend, peer: str, deadline: float) -> str | None:
-    """Returns the address at which the destination takes requests, or None at the deadline."""
-    if (remaining := deadline - time.monotonic()) <= 0:
-        return None
-    handshake = asyncio.run_coroutine_threadsafe(
-        p2p.transfer_channel.async_lazy_init_peer_connection(p2p.peer_init_url, peer, peer, protocol.P2PInitSideMsg()), p2p.loop)
-    try:
-        return handshake.result(remaining).peer_lookup_url
-    except (concurrent.futures.TimeoutError, asyncio.TimeoutError):
-        handshake.cancel()
-        return None
-    except Exception as error:
-        raise RuntimeError(f"cannot connect to the destination {peer}, so nothing was transferred: {error}") from error

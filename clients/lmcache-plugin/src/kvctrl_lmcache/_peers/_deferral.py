@@ -1,53 +1,90 @@
 """The scheduler's side of a read. It defers a request while any rank reads, for at most lookup_timeout_ms.
 
-Its messages reach the ranks as lookups with the parameter READ. No client can set that, because LMCache passes on only the
-parameters that begin with "lmcache.".
+A request's lookup starts its read, and one poll per step covers all that wait. If a read delivers nothing, the hit of that lookup stands.
+Both messages carry a parameter that no client can set, because LMCache passes on only those that begin with "lmcache.".
 """
 
 import json
 import time
+from dataclasses import dataclass
 from typing import cast
 from weakref import WeakKeyDictionary
 
+from .._cache import _notes
 from .._lmcache import Connector, RankClient, Request, Tokens
 from . import _setting
 
-READ = "kvctrl.read"  # Its value is the length of the longest prefix that the engine would not load, in chunks.
+READ, POLL = "kvctrl.read", "kvctrl.poll"  # the parameters of a lookup that may start a read, and of a poll
+READING, DELIVERED = "reading", "delivered"  # the notes of a rank, which list requests
 SKIP_SAVE = "lmcache.skip_save"
-MAX_DEFERRED = 16  # The scheduler polls the ranks for each in every step. Further requests do without peers.
-FORGET_SECONDS = 60.0  # An aborted request never comes back for its deadline.
+MAX_DEFERRED = 16  # vLLM examines each in every step. Further requests do without peers.
+
+
+@dataclass
+class _Wait:
+    deadline: float
+    is_reading: bool = True
+    has_delivered: bool = False  # on any rank
+    asked_at: int = 0  # the number of polls when vLLM last asked for the request
 
 
 class Deferrals:
-    """The requests of one scheduler that have started a read, and have not had their lookup yet."""
+    """The requests of one scheduler that wait for a read. An aborted one never comes back, so each request carries its own state."""
 
     def __init__(self, connector: Connector, client: RankClient) -> None:
         self._client = client
         self._config = connector.config
         self._max_load_tokens = connector._max_tokens_per_load  # 0 for no limit
         self._engine_stores = connector.kv_role != "kv_consumer" and not connector.force_skip_save
-        self._deadlines: dict[str, float] = {}
+        self._reading: dict[str, _Wait] = {}
+        self._polls = 0
 
-    def start(self, request: Request, tokens: Tokens, computed_tokens: int) -> bool:
-        """Starts a read on all ranks, unless the request has just had one, and reports whether the request must wait."""
-        if self._deadlines.pop(request.request_id, None) is not None:
-            return False
+    def plan(self, request: Request, tokens: Tokens, computed_tokens: int) -> dict[str, object]:
+        """Returns the parameters with which a lookup starts a read. There are none for the lookup that follows one."""
         # No checksum shows that two engines have the same files under an adapter's path.
-        if request.lora_request or _ignores_hits(request):
-            return False
+        if vars(request).pop("kvctrl_has_read", False) or request.lora_request or _ignores_hits(request):
+            return {}
         now = time.monotonic()
-        self._deadlines = {name: deadline for name, deadline in self._deadlines.items() if now < deadline + FORGET_SECONDS}
+        self._reading = {name: wait for name, wait in self._reading.items() if now < wait.deadline}
         known, wanted = self._useful_range(request, tokens, computed_tokens)
-        if known >= wanted or sum(now < deadline for deadline in self._deadlines.values()) >= MAX_DEFERRED:
+        if known >= wanted or len(self._reading) >= MAX_DEFERRED:
+            return {}
+        return {READ: {"known": known, "wanted": wanted, "may_store": self._would_store(request)}}
+
+    def defer(self, request: Request, notes: list[_notes.Notes]) -> bool:
+        """Reports whether the lookup with these notes has started a read on any rank."""
+        if not any(READING in rank for rank in notes):
             return False
-        hashes = [value for _, _, value in self._client.token_database.process_tokens(tokens, make_key=False)]
-        if not self._ask_ranks(request, hashes[:wanted], {READ: known, SKIP_SAVE: not self._would_store(request)}):
-            return False
-        self._deadlines[request.request_id] = now + self._config.lookup_timeout_ms / 1000
+        wait = _Wait(time.monotonic() + self._config.lookup_timeout_ms / 1000, asked_at=self._polls)
+        request.kvctrl_wait = self._reading[request.request_id] = wait
         return True
 
     def is_waiting(self, request: Request) -> bool:
-        return time.monotonic() < self._deadlines.get(request.request_id, 0) and self._ask_ranks(request, [], {READ: 0})
+        """Call it once per step. At the end of a wait, it has LMCache look the request up again, unless nothing has arrived."""
+        wait: _Wait | None = getattr(request, "kvctrl_wait", None)
+        if wait is None:
+            return False
+        if wait.is_reading and time.monotonic() < wait.deadline:
+            if wait.asked_at == self._polls:  # It has seen the last poll, so a new step has begun.
+                self._poll()
+            wait.asked_at = self._polls
+            if wait.is_reading:
+                return True
+        del request.kvctrl_wait
+        if wait.has_delivered or wait.is_reading:
+            request.kvctrl_has_read = True
+            self._client.clear_lookup_status(request.request_id)
+        return False
+
+    def _poll(self) -> None:
+        self._polls += 1
+        with _notes.collecting() as notes:
+            self._client.transport.send_and_recv_all([[], [], "", json.dumps({POLL: True})])
+        reading, delivered = ({name for rank in notes for name in rank.get(kind, ())} for kind in (READING, DELIVERED))
+        for name, wait in self._reading.items():
+            wait.is_reading = name in reading
+            wait.has_delivered |= name in delivered
+        self._reading = {name: wait for name, wait in self._reading.items() if wait.is_reading}
 
     def _useful_range(self, request: Request, tokens: Tokens, computed_tokens: int) -> tuple[int, int]:
         """Returns two lengths in chunks. LMCache loads a hit only if it exceeds the first, and nothing beyond the second."""
@@ -63,11 +100,6 @@ class Deferrals:
     def _would_store(self, request: Request) -> bool:
         limit = self._config.priority_limit
         return self._engine_stores and (limit is None or request.priority <= limit) and not (request.kv_transfer_params or {}).get(SKIP_SAVE)
-
-    def _ask_ranks(self, request: Request, hashes: list[object], parameters: dict[str, int]) -> bool:
-        """Reports whether any rank is reading for the request. Hashes start a new read."""
-        responses = self._client.transport.send_and_recv_all([hashes, [], request.request_id, json.dumps(parameters)])
-        return any(int.from_bytes(response, "big") for response in responses)
 
 
 def _ignores_hits(request: Request) -> bool:

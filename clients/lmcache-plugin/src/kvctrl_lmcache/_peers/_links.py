@@ -3,8 +3,8 @@
 A link is an ID under which a handshake has mapped a peer's memory. All links to one process share a connection.
 
 NIXL keeps a failed connection, and reuses it in later handshakes. It reports the failure only to a transfer, whose pages are then
-unusable for a while. A probe therefore precedes every transfer: it reads one byte, reconnects if that fails, and forgets the peer
-if it fails again. Two rules limit when a connection is closed:
+unusable for a while. A probe therefore precedes a transfer, unless one has just succeeded: it reads one byte, reconnects if that
+fails, and forgets the peer if it fails again. Two rules limit when a connection is closed:
 
 1. Never during a transfer or a probe, because NIXL cannot cancel them.
 2. Never while it works, because that can break the peer's end, and with it the peer's transfers.
@@ -27,6 +27,7 @@ ADVICE = "engines must be able to reach each other on all ports"
 SWEEP_SECONDS = 60.0  # between the probes that find departed peers
 ABANDONED_SECONDS = 60.0  # after which a handshake will not be completed
 CONNECT_SECONDS = 8.0  # for the first probe of a connection
+TRUST_SECONDS = 1.0  # for which a probe vouches for its connection
 MAX_POLL_SECONDS = 0.05
 
 _logger = logging.getLogger(__package__)
@@ -41,6 +42,7 @@ class _Connection:
     greeted_at: float = 0.0  # when the last handshake began
     pages: Descriptors | None = None  # None until a handshake has been completed
     has_worked: bool = False  # since it was opened
+    trusted_until: float = 0.0
     transfers: set[str] = field(default_factory=set)  # the links on which one is running
     probe: "asyncio.Task[str | None] | None" = None
 
@@ -92,15 +94,19 @@ class Links:
             raise ConnectionError(f"the connection was lost; {ADVICE}")
         if link in connection.transfers:  # A frozen peer ties up the pages of only one transfer.
             raise RuntimeError(f"an earlier transfer with {connection.peer} has not ended")
-        probe = self._start_probe(connection)
-        await asyncio.wait([probe], timeout=seconds)
-        if failure := probe.result() if probe.done() else "it does not respond":
-            raise ConnectionError(f"NIXL cannot reach {connection.peer}: {failure}; {ADVICE}")
+        if time.monotonic() >= connection.trusted_until:
+            probe = self._start_probe(connection)
+            await asyncio.wait([probe], timeout=seconds)
+            if failure := probe.result() if probe.done() else "it does not respond":
+                raise ConnectionError(f"NIXL cannot reach {connection.peer}: {failure}; {ADVICE}")
         if self._by_link.get(link) is not connection or link in connection.transfers:
             raise RuntimeError(f"{connection.peer} has restarted, or has begun another transfer")
         connection.transfers.add(link)
         try:
             yield
+        except BaseException:
+            connection.trusted_until = 0
+            raise
         finally:
             connection.transfers.remove(link)
 
@@ -115,6 +121,7 @@ class Links:
 
     def _start_probe(self, connection: _Connection) -> "asyncio.Task[str | None]":
         if connection.probe is None or connection.probe.done():
+            connection.trusted_until = 0  # No transfer may begin while the probe can close the connection.
             connection.probe = asyncio.create_task(self._probe(connection))
         return connection.probe
 
@@ -158,7 +165,7 @@ class Links:
             self._agent.release_xfer_handle(handle)
         if state != "DONE":
             raise ConnectionError("the probe has failed")
-        connection.has_worked = True
+        connection.has_worked, connection.trusted_until = True, time.monotonic() + TRUST_SECONDS
 
     def _reconnect(self, connection: _Connection) -> None:
         links = self._disconnect(connection)
@@ -173,7 +180,7 @@ class Links:
 
     def _disconnect(self, connection: _Connection) -> list[str]:
         """Returns the links that it has removed. Their handles point into what NIXL frees with the agent."""
-        connection.has_worked = False
+        connection.has_worked, connection.trusted_until = False, 0
         links = [link for link, other in self._by_link.items() if other is connection]
         for link in links:
             self._unmap(link)

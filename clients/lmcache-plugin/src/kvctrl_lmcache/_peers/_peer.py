@@ -16,7 +16,8 @@ from .._lmcache import Engine, Entry, Key, P2PBackend
 from .._moves import _compatibility, _transfer
 from .._sharing import _weights
 from . import _handshake, _lender, _links, _metrics, _stores
-from ._network import Message, Network
+from ._idle import IdleConnection
+from ._network import Connection, Message, Network
 
 PAUSE_SECONDS = 30.0
 OFFER_SHARE = 1 / 3  # of lookup_timeout_ms
@@ -51,6 +52,7 @@ class Peer:
         self._timeout_seconds = engine.config.lookup_timeout_ms / 1000
         self._link = uuid.uuid4().hex  # It is random, because addresses can be reused.
         self._request_address: str | None = None  # None unless the last handshake and all reads since have succeeded
+        self._idle: IdleConnection[Connection] = IdleConnection(p2p.loop)  # to that address
         self._is_reading = False  # A frozen peer ties up the pages of only one read.
         self._is_overdue = False  # The running read has exceeded the timeout.
         self._is_settled = asyncio.Event()  # The running read has ended, or is overdue.
@@ -176,14 +178,21 @@ class Peer:
 
     async def _shake_hands(self) -> None:
         """It may outlast the request, so that a slow one still serves later reads."""
+        self._idle.close()
         self._request_address = await asyncio.wait_for(self._network.shake_hands(self._address, self._link), _handshake.SECONDS)
 
     async def _call(self, fields: Message, seconds: float) -> Message:
         """To a peer that cannot lend, every request looks like LMCache's own read of no chunks."""
         assert self._request_address is not None
         request = {"type": "BatchedLookupAndGetMsg", "lookup_id": "kvctrl-read", "receiver_id": self._link, "keys": [], "mem_indexes": []}
-        with contextlib.closing(self._network.connect(self._request_address)) as connection:
-            return await connection.call({**request, **fields}, seconds)
+        connection = self._idle.take() or self._network.connect(self._request_address)
+        try:
+            response = await connection.call({**request, **fields}, seconds)
+        except BaseException:
+            connection.close()
+            raise
+        self._idle.keep(connection)
+        return response
 
 
 def check_loan(response: Message) -> None:

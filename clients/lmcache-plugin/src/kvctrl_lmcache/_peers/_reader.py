@@ -2,14 +2,13 @@
 
 import asyncio
 import logging
-import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
-from .._cache import _cpu
+from .._cache import _cpu, _notes
 from .._lmcache import CPU, DISK, P2P, Engine, P2PBackend
 from .._moves import _transfer
 from . import _deferral, _metrics
@@ -17,7 +16,6 @@ from ._locator import Locator
 from ._network import Network
 from ._peer import Need, Peer
 
-INLINE_SECONDS = 0.005  # Most misses are known by then, and need not wait for the scheduler's next step.
 MAX_LEAKED_SHARE = 0.25  # of the CPU cache. Reads repeat by themselves, so failing transfers could otherwise use all of it up.
 
 _logger = logging.getLogger(__package__)
@@ -26,8 +24,10 @@ _logger = logging.getLogger(__package__)
 @dataclass
 class _Read:
     need: Need
+    present: int  # the number of chunks that the request could load without it
     is_running: bool = True
-    has_answer: threading.Event = field(default_factory=threading.Event)  # kvctrl has named a peer, or the read has ended
+    has_answer: bool = False  # kvctrl has named a peer, or the read has ended
+    has_delivered: bool = False
 
 
 class Reader:
@@ -45,32 +45,33 @@ class Reader:
         self._is_disabled = False
         _metrics.record(_metrics.STARTED)
 
-    def start(self, request: str, hashes: list[int], known: int, may_store: bool) -> None:
-        """Starts a read, unless it cannot pay. The engine would not load a prefix of at most `known` chunks."""
-        self._reads = {name: read for name, read in self._reads.items() if read.is_running and name != request}
+    def start(self, request: str, hashes: list[int], hit: int, known: int, may_store: bool) -> bool:
+        """Starts a read, unless it cannot pay. The lookup has found `hit` chunks, and the engine would not load at most `known`."""
+        now = time.monotonic()
+        self._reads = {name: read for name, read in self._reads.items() if read.is_running or now < read.need.deadline}
         if not self._may_read() or self._is_stalled():
-            return
+            return False
         chunks = self._engine.token_database.process_tokens(hashes=hashes, offsets=[self._engine.config.chunk_size] * len(hashes))
         keys = [key for _, _, key in chunks]
-        local, _ = self._engine.storage_manager.batched_contains(keys, [CPU, DISK])
+        local, _ = self._engine.storage_manager.batched_contains(keys[:hit], [CPU, DISK]) if hit else (0, None)
         if local > known:  # The engine loads these chunks anyway, so the read must add the minimum to them.
             known = local + max(self._engine.config.min_retrieve_tokens - 1, 0) // self._engine.config.chunk_size
         if known >= len(keys):
-            return
-        read = _Read(Need(keys, known, may_store, time.monotonic() + self._timeout_seconds))
-        is_kvctrl_slow = not all(other.has_answer.is_set() for other in self._reads.values())
-        self._reads[request] = read
+            return False
+        self._reads[request] = read = _Read(Need(keys, known, may_store, now + self._timeout_seconds), local)
         asyncio.run_coroutine_threadsafe(self._run(read), self._p2p.loop)
-        if not is_kvctrl_slow:  # Otherwise, each request of a burst would delay the step.
-            read.has_answer.wait(INLINE_SECONDS)
+        return True
 
-    def is_reading(self, request: str) -> bool:
-        return request in self._reads and self._reads[request].is_running and not self._is_stalled()
+    def poll(self) -> tuple[list[str], list[str]]:
+        """Returns the requests that are worth waiting for, and those whose reads have ended with new chunks since the last call."""
+        reads, self._reads = self._reads, {name: read for name, read in self._reads.items() if read.is_running}
+        delivered = [name for name, read in reads.items() if name not in self._reads and read.has_delivered]
+        return [] if self._is_stalled() else list(self._reads), delivered
 
     def _is_stalled(self) -> bool:
         """Reports whether something blocks the event loop, which would have given up on kvctrl long before a read's deadline."""
         now = time.monotonic()
-        return any(now > read.need.deadline and not read.has_answer.is_set() for read in self._reads.values())
+        return any(now > read.need.deadline and not read.has_answer for read in self._reads.values())
 
     def _may_read(self) -> bool:
         if not self._is_disabled and self._has_leaked_too_much():
@@ -89,8 +90,8 @@ class Reader:
         except Exception:
             _logger.exception("kvctrl-lmcache: a read from peers has failed")
         finally:
-            read.is_running = False
-            read.has_answer.set()
+            read.has_delivered = _cpu.count_prefix(self._cpu, read.need.keys) > read.present  # perhaps through another request's read
+            read.has_answer, read.is_running = True, False
 
     async def _try_peers(self, read: _Read) -> None:
         need, keys = read.need, read.need.keys
@@ -108,7 +109,7 @@ class Reader:
             peer = self._peers[address]
             if peer.is_skipped():
                 return
-            read.has_answer.set()
+            read.has_answer = True
             await peer.read(replace(need, keys=keys[:first + count]))
             if not peer.is_skipped() and address not in need.lossy_peers:
                 return
@@ -118,18 +119,23 @@ _by_engine: WeakKeyDictionary[Engine, Reader] = WeakKeyDictionary()
 
 
 def answer_scheduler(create_network: Callable[[P2PBackend], Network], original: Callable[..., int], engine: Engine, *args: Any, **kwargs: Any) -> int:
-    """Wraps the engine's lookup. For a message of _deferral, it returns 1 as long as the request's read runs."""
-    parameters = kwargs.get("request_configs")
-    if not parameters or _deferral.READ not in parameters:
+    """Wraps the engine's lookup. It adds the notes that _deferral expects."""
+    parameters = dict(kwargs.get("request_configs") or {})
+    plan, is_poll = parameters.pop(_deferral.READ, None), parameters.pop(_deferral.POLL, False)
+    if not plan and not is_poll:
         return original(engine, *args, **kwargs)
+    hit = 0 if is_poll else original(engine, *args, **kwargs | {"request_configs": parameters or None})
     try:
         if engine not in _by_engine:
             p2p = cast(P2PBackend, engine.storage_manager.storage_backends[P2P])
             _by_engine[engine] = Reader(engine, p2p, create_network(p2p))
-        reader = _by_engine[engine]
-        if kwargs["hashes"]:
-            reader.start(kwargs["lookup_id"], kwargs["hashes"], parameters[_deferral.READ], not parameters.get(_deferral.SKIP_SAVE))
-        return int(reader.is_reading(kwargs["lookup_id"]))
-    except Exception:
+        reader, request = _by_engine[engine], kwargs["lookup_id"]
+        if is_poll:
+            reading, delivered = reader.poll()
+            _notes.add(_deferral.READING, reading)
+            _notes.add(_deferral.DELIVERED, delivered)
+        elif reader.start(request, kwargs["hashes"][:plan["wanted"]], hit // engine.config.chunk_size, plan["known"], plan["may_store"]):
+            _notes.add(_deferral.READING, [request])
+    except Exception:  # LMCache would not respond, and the scheduler would stop until its timeout.
         _logger.exception("kvctrl-lmcache cannot read from peers")
-        return 0  # After an error, LMCache would not respond, and the scheduler would stop until its timeout.
+    return hit

@@ -66,18 +66,14 @@ def get_num_new_matched_tokens(load_spec: Callable[..., LoadSpec], original: Cal
                                num_computed_tokens: int) -> int | None:
     if connector.lookup_client is None:
         return original(connector, request, num_computed_tokens)
+    deferrals = _deferral.of(connector)
+    if deferrals and deferrals.is_waiting(request):
+        return None
     mask = _mask_of(connector, request)
     if mask is None:
         connector.load_specs[request.request_id] = load_spec(num_computed_tokens, 0, False)  # LMCache needs one after a preemption.
         return 0
-    deferrals = _deferral.of(connector)
-    if deferrals and deferrals.is_waiting(request):
-        return None
-
-    def must_wait(tokens: Tokens) -> bool:
-        return deferrals is not None and deferrals.start(request, tokens, num_computed_tokens)
-
-    with _masking(connector.lookup_client, request, mask, must_wait):
+    with _masking(connector.lookup_client, request, mask, deferrals, num_computed_tokens):
         count = original(connector, request, num_computed_tokens)
     if not count:
         return count
@@ -150,20 +146,22 @@ def _parameters(request: Request, configs: dict[str, object] | None) -> dict[str
 
 
 @contextlib.contextmanager
-def _masking(client: LookupClient, request: Request, mask: _scope.Mask, must_wait: Callable[[Tokens], bool]) -> Iterator[None]:
-    """Masks the tokens on their way to the lookup client, and lets a read from a peer precede the lookup.
+def _masking(client: LookupClient, request: Request, mask: _scope.Mask, deferrals: _deferral.Deferrals | None,
+             computed_tokens: int) -> Iterator[None]:
+    """Masks the tokens on their way to the lookup client, and lets the lookup start a read from a peer.
 
     By then, LMCache has replaced the placeholders of images.
     """
 
     def look_up(original: Callable[..., int | None], tokens: Tokens, lookup_id: str, request_configs: dict[str, object] | None = None) -> int | None:
         tokens = _scope.masked(tokens, mask)
-        if must_wait(tokens):
-            return None
+        parameters = _parameters(request, request_configs)
+        if deferrals and (read := deferrals.plan(request, tokens, computed_tokens)):
+            parameters = (parameters or {}) | read
         with _notes.collecting() as notes:
-            hit = original(tokens, lookup_id=lookup_id, request_configs=_parameters(request, request_configs))
+            hit = original(tokens, lookup_id=lookup_id, request_configs=parameters)
         _lossy.record_hit(request, notes)
-        return hit
+        return None if deferrals and deferrals.defer(request, notes) else hit
 
     client.lookup = wrap(client.lookup, look_up)  # Only the scheduler's thread uses the client.
     try:
