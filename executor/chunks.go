@@ -133,27 +133,38 @@ const (
 // changeMarks adds a registry.MarkChange to the operation's effects. Ranks share equal changes, to save space.
 func (op *operation) changeMarks(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key,
 	state markState) {
+	if len(keys) > 0 {
+		op.changeMarksWithHead(stream, kind, keys, state, op.head())
+	}
+}
+
+// changeMarksWithHead is changeMarks with the given registry.Mark.Head.
+func (op *operation) changeMarksWithHead(stream registry.StreamRef, kind registry.MarkKind, keys []registry.Key,
+	state markState, head uint64) {
 	if len(keys) == 0 {
 		return
 	}
 	target := registry.Target{Instance: stream.Instance, Location: stream.Location}
 	for i, c := range op.effects.Marks {
-		if c.Target == target && c.Kind == kind && c.Evictions == int64(state) && slices.Equal(c.Keys, keys) {
+		if c.Target == target && c.Kind == kind && c.Evictions == int64(state) && c.Head == head &&
+			slices.Equal(c.Keys, keys) {
 			op.effects.Marks[i].Ranks = append(c.Ranks, stream.Worker)
 			return
 		}
 	}
 	op.effects.Marks = append(op.effects.Marks, registry.MarkChange{
-		Target: target, Ranks: []int64{stream.Worker}, Kind: kind, Keys: keys, Head: op.head(),
-		Evictions: int64(state),
+		Target: target, Ranks: []int64{stream.Worker}, Kind: kind, Keys: keys, Head: head, Evictions: int64(state),
 	})
 }
 
 // head returns the registry.Mark.Head of the command's prompt.
 func (op *operation) head() uint64 { return prompt.Hash(op.prompt.Prefix(prompt.HeadTokens)) }
 
+// promptHash identifies the command's whole prompt.
+func (op *operation) promptHash() uint64 { return prompt.Hash(op.prompt) }
+
 // promptKey returns the key of a registry.MarkCompressedPrompt for the command's prompt.
-func (op *operation) promptKey() registry.Key { return registry.Key(prompt.Hash(op.prompt)) }
+func (op *operation) promptKey() registry.Key { return registry.Key(op.promptHash()) }
 
 // without returns the keys that are not in except.
 func without(keys, except []registry.Key) []registry.Key {

@@ -51,27 +51,27 @@ const (
 	otherPrompt
 )
 
-// pinOwnerOn judges by the marks whose pin a worker has. They name no prompt, so a pin counts as the command's own if
-// the pinned chunks that begin like the prompt are exactly those that the worker holds of it.
+// severalPrompts is the registry.Mark.Head of a first chunk that more than one prompt has pinned.
+const severalPrompts = 0
+
+// pinOwnerOn judges by the marks whose pin a worker has. Two prompts share chunks only if they share the first, so the
+// mark of that chunk names the owner.
 func (op *operation) pinOwnerOn(w registry.WorkerInfo) pinOwner {
 	stream := streamOf(w, op.command.Source.Location)
-	held := op.chunks.keys[:op.prefixChunks(stream)]
-	if w.HasSupportedPlugin() || len(held) == 0 || !op.anyMarked(stream, registry.MarkPinned, held[:1]) {
+	if w.HasSupportedPlugin() || !op.holdsFirstChunk(stream) {
 		return noPin
 	}
-	var pinned []registry.Key
-	head := op.head()
-	for _, set := range op.registry().Marks(w.WorkerRef) {
-		for _, m := range set.Marks {
-			if set.Stream == stream && set.Kind == registry.MarkPinned && m.Head == head {
-				pinned = append(pinned, m.Key)
-			}
-		}
-	}
-	if len(pinned) == len(held) && len(without(pinned, held)) == 0 {
+	switch mark, ok := op.registry().MarkOf(stream, registry.MarkPinned, op.chunks.keys[0]); {
+	case !ok:
+		return noPin
+	case mark.Head == op.promptHash():
 		return samePrompt
 	}
 	return otherPrompt
+}
+
+func (op *operation) holdsFirstChunk(stream registry.StreamRef) bool {
+	return op.chunks.known() && op.registry().Holds(stream, op.chunks.keys[0])
 }
 
 // readPinOwner is pinOwnerOn for all ranks of the source.

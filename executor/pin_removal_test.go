@@ -24,6 +24,11 @@ func TestMove_EndsOnlyItsOwnPin(t *testing.T) {
 		{"the same chunks", "plugin-a", []int{threeChunks}, 3, false, "keeps the first 12 tokens"},
 		{"its own, unmodified", "a", []int{moved}, 0, true, ""},
 		{"a prefix, unmodified", "a", []int{twoChunks}, 3, false, "keeps the prompt, because the pin of another"},
+		{"its own twice, unmodified", "a", []int{moved, moved}, 0, true, ""},
+		{"the same chunks, unmodified", "a", []int{threeChunks}, 3, false, "because the pin of another"},
+		{"a prefix and then its own, unmodified", "a", []int{oneChunk, moved}, 3, false, "because the pin of another"},
+		{"its own and then a prefix, unmodified", "a", []int{moved, oneChunk}, 3, false, "because the pin of another"},
+		{"its own, a prefix, its own, unmodified", "a", []int{moved, oneChunk, moved}, 3, false, "the pin of another"},
 	} {
 		withFleet(t, tt.name, func(t *testing.T, f *fleet) {
 			f.store(tt.source, cpu, key1, key2, key3)
@@ -44,6 +49,38 @@ func TestMove_EndsOnlyItsOwnPin(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestMove_SparesPinsThatTheCPUCacheDoesNotShow(t *testing.T) {
+	withFleet(t, "on a disk", func(t *testing.T, f *fleet) {
+		f.store("a", disk, key1, key2, key3)
+		pin, move := pinOf("a", twoChunks), moveOf("a", "plugin-b", threeChunks)
+		pin.Source.Location, move.Source.Location = disk, disk
+		f.wantDone(pin, twoChunks)
+		wantWarnings(t, f.wantDone(move, threeChunks), "because the pin of another")
+		f.wantChunks("a", disk, 3)
+	})
+	withFleet(t, "whose response is late", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, key1, key2, key3)
+		f.engines["a"].silent = true
+		f.wantFailure(pinOf("a", twoChunks), registry.EventTimedOut, CauseTimeout, "")
+		f.engines["a"].silent = false
+		time.Sleep(time.Minute)
+		wantWarnings(t, f.wantDone(moveOf("a", "plugin-b", threeChunks), threeChunks), "because the pin of another")
+		f.wantChunks("a", cpu, 3)
+	})
+}
+
+func TestMove_ForgetsTheOwnerOfAPinThatHasEnded(t *testing.T) {
+	withFleet(t, "unmodified", func(t *testing.T, f *fleet) {
+		for _, tokens := range []int{threeChunks, threeChunks + 1} {
+			f.store("a", cpu, key1, key2, key3)
+			f.wantDone(pinOf("a", tokens), threeChunks)
+			wantWarnings(t, f.wantDone(moveOf("a", "plugin-b", tokens), threeChunks), "has ended")
+			f.wantChunks("a", cpu, 0)
+			time.Sleep(time.Minute)
+		}
+	})
 }
 
 func TestMove_NamesTheSourcesOtherCopy(t *testing.T) {
@@ -74,9 +111,20 @@ func TestCompress_EndsOnlyItsOwnPin(t *testing.T) {
 		f.wantFailure(compressOf("plugin-a", oneChunk), registry.EventFailed, CauseNoEffect, "unpin them first")
 		f.wantDone(copyOf("plugin-a", "plugin-b", twoChunks), twoChunks)
 	})
-	withFleet(t, "unmodified", func(t *testing.T, f *fleet) {
+	for name, pins := range map[string][]int{
+		"a prefix": {twoChunks}, "the same chunks": {threeChunks + 1}, "both": {twoChunks, threeChunks},
+	} {
+		withFleet(t, name+", unmodified", func(_ *testing.T, f *fleet) {
+			f.store("a", cpu, key1, key2, key3)
+			for _, tokens := range pins {
+				f.wantDone(pinOf("a", tokens), int64(tokens-tokens%chunkSize))
+			}
+			f.wantFailure(compressOf("a", threeChunks), registry.EventFailed, codePluginRequired, "pin of another")
+		})
+	}
+	withFleet(t, "its own, unmodified", func(t *testing.T, f *fleet) {
 		f.store("a", cpu, key1, key2, key3)
-		f.wantDone(pinOf("a", twoChunks), twoChunks)
-		f.wantFailure(compressOf("a", threeChunks), registry.EventFailed, codePluginRequired, "pin of another prompt")
+		f.wantDone(pinOf("a", threeChunks), threeChunks)
+		wantWarnings(t, f.wantDone(compressOf("a", threeChunks), threeChunks), "has ended")
 	})
 }

@@ -36,6 +36,7 @@ const markRetention = 24 * hour
 type Mark struct {
 	Key Key
 	// Head is a hash of the first tokens of the chunk's prompt. It relates prompts whose keys are unknown.
+	// For MarkPinned, it is a hash of the whole prompt that owns the pin, or a value that matches no prompt.
 	Head uint64
 	// Evictions is the number of evictions of the key after which the mark ends.
 	Evictions int64
@@ -255,6 +256,18 @@ func (r *Registry) Marked(stream StreamRef, kind MarkKind, keys []Key) []Key {
 		return nil
 	}
 	return slices.DeleteFunc(slices.Clone(keys), func(key Key) bool { return set.byKey[key].Evictions == 0 })
+}
+
+// MarkOf returns a key's mark of one kind in a stream, if it has one.
+func (r *Registry) MarkOf(stream StreamRef, kind MarkKind, key Key) (Mark, bool) {
+	r.marks.mu.RLock()
+	defer r.marks.mu.RUnlock()
+	set := r.marks.find(stream, kind)
+	if set == nil {
+		return Mark{}, false
+	}
+	m, ok := set.byKey[key]
+	return m, ok
 }
 
 // Marks returns copies of a worker's marks. Neither the sets nor their marks are in any particular order.
