@@ -19,12 +19,12 @@ from real_vllm.variants import Variants
 from real_vllm.verify_fixture import CPU_CACHE_CHUNKS, Server, VerifyFixture, blocked
 
 # The expected results of one engine, as Verification.expect takes them.
-HITS = "hit passed, partial passed"
+HITS = "hit passed, partial passed, whole passed"
 PASSED = f"index passed, {HITS}"  # a healthy engine that is verified alone
 MOVED = f"index passed, {HITS}, move passed"  # one of a healthy pair
 READ = f"{MOVED}, peer passed"  # one of a healthy pair that reads from peers
 WRONG_HIT = "index passed, hit failed"
-WRONG_PART = "index passed, hit passed, partial failed"
+WRONG_PART = "index passed, hit passed, partial failed, whole passed"
 NO_CHECK = "server inconclusive"
 
 BOTH_PARTS = "on a prompt's beginning and on its rest"  # in the detail of the partial check

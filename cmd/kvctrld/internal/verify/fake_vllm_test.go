@@ -54,12 +54,15 @@ type fakeEngine struct {
 	minRetrieve            int // LMCache's min_retrieve_tokens
 	recomputed             int // the tokens at the end of a hit in vLLM's own cache that it computes again
 
+	missesWholeHits bool // it does not load a prompt that ends with a chunk
+
 	// Faults.
-	damage         func(load int) float64 // how wrong the nth load is, from 0 to 1
-	damagesCopies  bool
-	damagesReads   bool
-	cannotRead     bool // as with a blocked port
-	hasRemoteStore bool // it holds the prompts of all engines
+	damagesWholeHits bool
+	damage           func(load int) float64 // how wrong the nth load is, from 0 to 1
+	damagesCopies    bool
+	damagesReads     bool
+	cannotRead       bool // as with a blocked port
+	hasRemoteStore   bool // it holds the prompts of all engines
 	// partDamage returns how wrong the load of some tokens is.
 	partDamage    func(start, end int) float64
 	noise         float64 // of every request but those that store
@@ -256,7 +259,8 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 	local := e.useOwnCache(request.Salt, tokens)
 	loaded := 0  // the tokens that LMCache serves
 	wrong := 0.0 // how wrong the output is
-	if length, damage := e.held(scope, tokens); length-local > e.minRetrieve {
+	if length, damage := e.held(scope, tokens); length-local > e.minRetrieve &&
+		(length < len(tokens) || !e.missesWholeHits) {
 		if e.loadStatus != 0 {
 			refuse(w, e.loadStatus, "no luck")
 			return
@@ -265,6 +269,9 @@ func (e *fakeEngine) complete(w http.ResponseWriter, r *http.Request) {
 		wrong += damage
 		if e.partDamage != nil {
 			wrong += e.partDamage(local, length)
+		}
+		if e.damagesWholeHits && length == len(tokens) {
+			wrong++
 		}
 		e.loads++
 		if e.damage != nil {

@@ -182,13 +182,19 @@ func (v *verifier) awaitTrial(ctx context.Context, e *engine, t *trial) *finding
 	return nil
 }
 
-// storeTrial returns a new trial, once its prompts have been stored as far as the index can tell.
-func (v *verifier) storeTrial(ctx context.Context, e *engine) (*trial, *finding) {
-	t, f := e.newTrial(ctx)
+// storePrompts is like newTrial, but returns when the prompts have been stored, as far as the index can tell.
+func (v *verifier) storePrompts(ctx context.Context, e *engine, length int) (*trial, *finding) {
+	t, f := e.newTrial(ctx, length)
 	if f == nil && e.holder != (holder{}) {
 		_ = v.awaitTrial(ctx, e, t) // The loads show whether anything is missing.
 		f = e.checkIsSingle()
 	}
+	return t, f
+}
+
+// storeTrial replaces the engine's trial with new prompts.
+func (v *verifier) storeTrial(ctx context.Context, e *engine) (*trial, *finding) {
+	t, f := v.storePrompts(ctx, e, e.prefixTokens)
 	if f == nil {
 		e.trial = t
 	}

@@ -10,11 +10,11 @@ import (
 // What the checks cost a healthy engine. These are the figures of the manual.
 const (
 	hitRequests  = 25               // for the index and hit checks
-	ownRequests  = hitRequests + 24 // with the partial check
+	ownRequests  = hitRequests + 48 // with the partial and whole checks
 	moveRequests = ownRequests + 8  // with the move check
 	peerRequests = moveRequests + 24
 
-	moveChunks = 34 // stored after the move check
+	moveChunks = 50 // stored after the move check
 	peerChunks = moveChunks + 32
 )
 

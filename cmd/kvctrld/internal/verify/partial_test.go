@@ -47,7 +47,7 @@ func TestPartial_HealthyEnginesPass(t *testing.T) {
 			name:     "context of one chunk",
 			engine:   &fakeEngine{maxTokens: 300},
 			text:     "partial skipped: the model's context",
-			requests: hitRequests,
+			requests: hitRequests + 24,
 		},
 		{
 			name:     "unmodified",

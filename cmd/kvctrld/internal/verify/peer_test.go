@@ -16,7 +16,7 @@ func TestPeer_EachEngineReadsFromThePrevious(t *testing.T) {
 	for i, r := range cluster.verify(t, Options{}) {
 		expect(t, r, Passed, "hit passed", "partial passed", "move passed",
 			fmt.Sprintf("peer passed: the output is the same after a read from %s (distance 0.00); first", sources[i]))
-		if check := r.Checks[4]; check.LoadedSeconds <= 0 || check.ComputedSeconds <= 0 {
+		if check := r.Checks[5]; check.LoadedSeconds <= 0 || check.ComputedSeconds <= 0 {
 			t.Errorf("the check lacks a time: %+v", check)
 		}
 		e := cluster.engines[i]
@@ -95,7 +95,7 @@ func TestPeer_IsInconclusiveAfterInterrupt(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	cluster := newFakeCluster(&fakeEngine{readsPeers: true}, &fakeEngine{readsPeers: true, onRequest: func(count int) {
-		if count == 60 { // during its reads
+		if count == moveRequests+3 { // during its reads
 			cancel()
 		}
 	}})

@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// endingTokens is the number of tokens that follow a prompt's chunks, and that the engine always computes.
+	// endingTokens is the number of tokens that usually follow a prompt's chunks, and that the engine computes.
 	endingTokens = 6
 	// defaultChunkSize is LMCache's.
 	defaultChunkSize = 256
@@ -87,11 +87,11 @@ func withEnding(prefix []int64, i int) []int64 {
 	return slices.Concat(prefix, ending)
 }
 
-// newTrial has the engine compute and store new prompts.
-func (e *engine) newTrial(ctx context.Context) (*trial, *finding) {
+// newTrial has the engine compute and store new prompts, each of which has an ending after length random tokens.
+func (e *engine) newTrial(ctx context.Context, length int) (*trial, *finding) {
 	t := &trial{prompts: make([]prompt, distance.Prompts)}
 	for i := range t.prompts {
-		tokens := withEnding(e.randomTokens(e.prefixTokens), i)
+		tokens := withEnding(e.randomTokens(length), i)
 		first, f := e.compute(ctx, storing(tokens))
 		if f != nil {
 			return nil, f
@@ -100,7 +100,7 @@ func (e *engine) newTrial(ctx context.Context) (*trial, *finding) {
 	}
 	// These requests also overwrite the blocks that vLLM has freed, whose contents could hide a load that does nothing.
 	for i, p := range t.prompts {
-		other, f := e.compute(ctx, loading(append(e.randomTokens(e.prefixTokens), p.tokens[e.prefixTokens:]...)))
+		other, f := e.compute(ctx, loading(append(e.randomTokens(length), p.tokens[length:]...)))
 		if f != nil {
 			return nil, f
 		}

@@ -47,12 +47,13 @@ const (
 	indexCheck   = "index"
 	hitCheck     = "hit"
 	partialCheck = "partial"
+	wholeCheck   = "whole"
 	moveCheck    = "move"
 	peerCheck    = "peer"
 )
 
 // checkOrder lists the checks of a usable engine.
-var checkOrder = []string{indexCheck, hitCheck, partialCheck, moveCheck, peerCheck}
+var checkOrder = []string{indexCheck, hitCheck, partialCheck, wholeCheck, moveCheck, peerCheck}
 
 // Check is the outcome of one check. It has advice if it has failed or is inconclusive.
 type Check struct {

@@ -103,13 +103,13 @@ func (v *verifier) checkEngine(ctx context.Context, e *engine) {
 	missing, f := v.scout(ctx, e)
 	if f == nil && missing != nil && e.noStores != "" {
 		e.record(ctx, missing.check(indexCheck))
-		for next := e.nextCheck(); next == hitCheck || next == partialCheck; next = e.nextCheck() {
+		for next := e.nextCheck(); next != "" && next != moveCheck; next = e.nextCheck() {
 			e.skipCheck("it needs prompts that the engine has cached")
 		}
 		return
 	}
 	if f == nil {
-		e.trial, f = e.newTrial(ctx)
+		e.trial, f = e.newTrial(ctx, e.prefixTokens)
 	}
 	if f != nil {
 		e.record(ctx, f.check(serverCheck))
@@ -119,11 +119,10 @@ func (v *verifier) checkEngine(ctx context.Context, e *engine) {
 		missing = v.awaitTrial(ctx, e, e.trial)
 	}
 	e.record(ctx, e.indexResult(missing))
-	if !e.isSeveral {
-		e.record(ctx, v.checkHit(ctx, e))
-	}
-	if !e.isSeveral {
-		e.record(ctx, v.checkPartialHits(ctx, e))
+	for _, check := range []func(context.Context, *engine) Check{v.checkHit, v.checkPartialHits, v.checkWholeHits} {
+		if !e.isSeveral {
+			e.record(ctx, check(ctx, e))
+		}
 	}
 	if f := e.checkIsSingle(); f != nil { // The results belong to no engine in particular.
 		e.checks = []Check{f.check(serverCheck)}

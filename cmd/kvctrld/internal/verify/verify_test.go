@@ -419,12 +419,13 @@ func TestRun_EndsWithItsContext(t *testing.T) {
 }
 
 func TestRun_KeepsFinishedChecksAfterInterrupt(t *testing.T) {
-	// b gets 25 requests for its first two checks, 24 for the third, and 8 after the copy from a.
+	// b gets 25 requests for its first two checks, 24 for each of the next two, and 8 after the copy from a.
 	for request, want := range map[int]string{
 		10: "index inconclusive",
 		20: "index passed, hit inconclusive",
 		40: "index passed, hit passed, partial inconclusive",
-		55: "index passed, hit passed, partial passed, move inconclusive",
+		55: "index passed, hit passed, partial passed, whole inconclusive",
+		79: "index passed, hit passed, partial passed, whole passed, move inconclusive",
 	} {
 		ctx, cancel := context.WithCancel(t.Context())
 		cluster := newFakeCluster(&fakeEngine{}, &fakeEngine{onRequest: func(count int) {
