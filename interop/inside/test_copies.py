@@ -3,8 +3,8 @@
 It runs in vLLM's environment, with vllm_plugins and the plugin on PYTHONPATH. SEED selects the blocks and their contents.
 """
 
+import contextlib
 import dataclasses
-import functools
 import itertools
 import mmap
 import os
@@ -23,7 +23,9 @@ from lmcache_cpu_connector import in_process_module
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-from kvctrl_lmcache._gpu import _copies, _self_test
+from kvctrl_lmcache import _upstream
+from kvctrl_lmcache._gpu import _batches, _self_test
+from kvctrl_lmcache._repairs import REPAIRS
 
 SEED = int(os.environ.get("SEED", 1))
 CHUNK_TOKENS = 256
@@ -67,10 +69,17 @@ def setUpModule():
     lmcache_cpu_connector.use_cuda_connectors()
 
 
+@contextlib.contextmanager
 def copying_with(kernel, repaired=True):
-    """Returns a context manager in which LMCache copies with this kernel, with or without the plugin's repair."""
-    transfer = functools.partial(_copies.transfer, kernel) if repaired else kernel
-    return mock.patch.object(device_ops, "multi_layer_kv_transfer", transfer)
+    """Makes LMCache copy with this kernel, with or without the plugin's repairs of the kernel and the connectors."""
+    with contextlib.ExitStack() as patches:
+        patches.enter_context(mock.patch.object(device_ops, "multi_layer_kv_transfer", kernel))
+        for patch in (patch for repair in REPAIRS for patch in repair.patches):
+            if repaired and patch.target.startswith(("device_ops.", "VLLMPagedMemGPUConnector")):
+                owner = _upstream.get(patch.owner)
+                patches.callback(setattr, owner, patch.attribute, getattr(owner, patch.attribute))
+                patch.apply()
+        yield
 
 
 def cases():
@@ -126,6 +135,7 @@ class Engine:
         self.use_layerwise = config.use_layerwise
         self.gpu_connector = in_process_module("gpu_connector").CreateGPUConnector(
             config, self.metadata, EngineType.VLLM, layout_hints={"kv_layout": translate_vllm_kv_cache_layout(layout)})
+        _batches.add_lanes(self.gpu_connector, self.caches[0].device)
 
     def take_slots(self, tokens):
         """Returns the slots of a request in unused blocks, which are in no particular order."""
@@ -187,14 +197,20 @@ class CopiesTest(unittest.TestCase):
                 engine = Engine(model, layout, gib=40)
                 self.round_trip(engine, engine, CHUNK_TOKENS + 5)
 
+    def test_refuses_slots_beyond_32_bits(self):
+        engine = Engine(Model("FP8", heads=1, head_size=16, dtype=torch.uint8), "BLNHC", gib=33)
+        with copying_with(KERNEL), self.assertRaisesRegex(OverflowError, "VLLM_KV_CACHE_LAYOUT"):
+            self.round_trip(engine, engine, CHUNK_TOKENS)
+
     def test_negative_slots_are_skipped(self):
-        engine = Engine(LLAMA, "LBHNC")
-        before = engine.contents()
-        with copying_with(KERNEL):
-            chunk = engine.new_chunk(16)
-            slots = torch.full([16], -1)
-            engine.gpu_connector.batched_to_gpu([chunk], [0], [16], kvcaches=engine.caches, slot_mapping=slots)
-        self.assertTrue(torch.equal(engine.contents(), before))
+        for layout in LAYOUTS:
+            engine = Engine(LLAMA, layout)
+            before = engine.contents()
+            with copying_with(KERNEL):
+                chunk = engine.new_chunk(16)
+                slots = torch.full([16], -1)
+                engine.gpu_connector.batched_to_gpu([chunk], [0], [16], kvcaches=engine.caches, slot_mapping=slots)
+            self.assertTrue(torch.equal(engine.contents(), before))
 
     def test_fails_without_the_repair(self):
         for model, layout in cases():

@@ -1,56 +1,108 @@
-"""Tests which GPU the compress and decompress commands use. interop/in_process/steps_plugin.py tests their results."""
+"""Tests how the compress and decompress commands use the GPU. interop/in_process/steps_plugin.py tests their results."""
 
 import importlib
+import itertools
 import sys
 import unittest
+import weakref
+from types import SimpleNamespace
 from unittest import mock
 
 from kvctrl_lmcache._lmcache import CPU
 
-
-class Devices:
-    """torch.cuda, as a new thread sees it."""
-
-    def __init__(self, count: int) -> None:
-        self.count, self.current = count, 0
-
-    def is_available(self) -> bool:
-        return self.count > 0
-
-    def device_count(self) -> int:
-        return self.count
-
-    def set_device(self, index: int) -> None:
-        if index >= self.count:
-            raise RuntimeError("invalid device ordinal")
-        self.current = index
+MIB = 1 << 20
+COMMANDS = list(itertools.product(("compress", "decompress"), (CPU, "RemoteBackend")))
 
 
-def device_of(command: str, location: str, rank: int, gpus: int) -> int:
-    """Returns the device that is current when the plugin or LMCache creates CacheGen's codec, which allocates on it."""
-    devices, used = Devices(gpus), []
-
-    def create_codec(*_: object) -> tuple[None, None]:
-        used.append(devices.current)
-        return None, None
-
-    engine = mock.MagicMock()
-    engine.config.enable_scheduler_bypass_lookup = engine.config.external_lookup_client = None
-    engine.metadata.local_worker_id = rank
-    engine.storage_manager.storage_backends = [location]
-    with mock.patch.dict(sys.modules, torch=mock.MagicMock(), lmcache=mock.Mock(torch_dev=devices)):
-        run = getattr(importlib.import_module("kvctrl_lmcache._cache._compression"), command)
-        run(create_codec, create_codec, engine, [], "cachegen", location, "event")
-    return used[0]
+class OutOfMemoryError(RuntimeError):
+    pass
 
 
-class DeviceTest(unittest.TestCase):
-    def test_uses_the_gpu_of_its_rank(self) -> None:
-        for command in "compress", "decompress":
-            for location in CPU, "RemoteBackend":
-                with self.subTest(command=command, location=location):
-                    self.assertEqual(device_of(command, location, rank=3, gpus=4), 3)
+class CompressionTest(unittest.TestCase):
+    """A rank has the fourth of four GPUs, each with 10,000 MiB. It holds one chunk of 10 MiB."""
 
-    def test_works_on_a_rank_without_a_gpu_of_its_own(self) -> None:
-        for gpus in 0, 1:
-            self.assertEqual(device_of("compress", CPU, rank=1, gpus=gpus), 0)
+    def setUp(self):
+        self.gpu = mock.Mock(**{"device_count.return_value": 4, "mem_get_info.return_value": (2000 * MIB, 10_000 * MIB)})
+        torch = mock.MagicMock(OutOfMemoryError=OutOfMemoryError)
+        modules = mock.patch.dict(sys.modules, torch=torch, lmcache=mock.Mock(torch_dev=self.gpu))
+        modules.start()
+        self.addCleanup(modules.stop)
+        self.memory = importlib.reload(importlib.import_module("kvctrl_lmcache._gpu._spare_memory"))
+        self.compression = importlib.reload(importlib.import_module("kvctrl_lmcache._cache._compression"))
+        torch.bfloat16.itemsize = 2
+        self.engine = mock.MagicMock(**{"metadata.local_worker_id": 3, "metadata.get_dtypes.return_value": [torch.bfloat16],
+                                        "metadata.get_shapes.return_value": [mock.Mock(numel=lambda: 5 * MIB)],
+                                        "token_database.process_tokens.return_value": [(0, 256, "key")],
+                                        "config.enable_scheduler_bypass_lookup": False, "config.external_lookup_client": None})
+        self.worker = SimpleNamespace(vllm_config=SimpleNamespace(cache_config=SimpleNamespace(kv_cache_memory_bytes=None,
+                                                                                               gpu_memory_utilization=0.9)))
+        self.executor = mock.Mock(collective_rpc=lambda step, args=(): step(self.worker, *args))
+        self.codec = self.gpu.codec  # Its calls are among the GPU's.
+        self.codec.return_value = mock.Mock(), mock.Mock()
+
+    def run_command(self, command, location, has_chunk=True):
+        """Returns the names of the calls that reach the GPU."""
+        self.gpu.reset_mock()
+        entry = mock.Mock(is_pinned=False, **{"get_dtype.return_value": "bfloat16" if command == "compress" else None})
+        self.engine.storage_manager.storage_backends = [location]
+        self.engine.storage_manager.local_cpu_backend.hot_cache = {"key": entry} if has_chunk else {}
+        self.engine.lookup.return_value = 256 * has_chunk
+        getattr(self.compression, command)(self.codec, self.codec, self.engine, [], "cachegen", location, "event")
+        return [name for name, *_ in self.gpu.mock_calls]
+
+    def assert_refused(self, reason):
+        for command in COMMANDS:
+            with self.subTest(command), self.assertRaisesRegex(RuntimeError, reason):
+                self.run_command(*command)
+            self.codec.assert_not_called()
+
+    def test_uses_the_gpu_of_its_rank_and_returns_the_memory(self):
+        for command in COMMANDS:
+            self.assertEqual(self.run_command(*command)[-4:], ["set_device", "mem_get_info", "codec", "empty_cache"])
+            self.gpu.set_device.assert_called_once_with(3)
+
+    def test_works_on_a_rank_without_a_gpu_of_its_own(self):
+        self.gpu.device_count.return_value = 1
+        self.assertEqual(self.run_command("compress", CPU), ["is_available", "device_count", "codec"])
+
+    def test_leaves_the_gpu_alone_without_chunks(self):
+        for command in COMMANDS:
+            self.assertEqual(self.run_command(*command, has_chunk=False), [])
+
+    def test_leaves_the_gpu_alone_until_the_engine_has_started(self):
+        self.memory.withdraw(None, "the engine is starting")
+        self.assert_refused("the engine is starting")
+        self.assertEqual(self.gpu.mock_calls, [])
+        self.memory.init_kv_output_aggregator(mock.Mock(), self.executor, None)
+        self.assertIn("codec", self.run_command("compress", CPU))
+
+    def test_leaves_the_gpu_alone_until_the_engine_is_wholly_awake(self):
+        self.memory.sleep(lambda _: self.assert_refused("asleep"), self.executor)
+        self.memory.wake_up(mock.Mock(), self.executor, ["weights"])
+        self.assert_refused("asleep")
+        self.executor.is_sleeping = False
+        self.memory.wake_up(mock.Mock(), self.executor)
+        self.assertIn("codec", self.run_command("compress", CPU))
+
+    def test_takes_nothing_from_the_budget_of_vllm(self):
+        self.worker.vllm_config.cache_config.gpu_memory_utilization = 0.999
+        self.memory.offer(self.worker)
+        self.assert_refused("only 10 MiB are spare")
+        self.worker.vllm_config.cache_config.kv_cache_memory_bytes = 1  # vLLM then ignores the share.
+        self.memory.offer(self.worker)
+        self.assertIn("codec", self.run_command("compress", CPU))
+        self.gpu.mem_get_info.return_value = 20 * MIB, 10_000 * MIB
+        self.assert_refused("only 20 MiB are spare")
+
+    def test_frees_its_tensors_when_the_memory_runs_out(self):
+        tensors, alive = weakref.WeakSet(), []
+
+        def allocate(*_):
+            tensor = OutOfMemoryError()
+            tensors.add(tensor)
+            raise OutOfMemoryError
+
+        self.gpu.empty_cache.side_effect = lambda: alive.append(len(tensors))
+        with self.assertRaisesRegex(RuntimeError, "run out of memory"):
+            self.memory.run_with(1, 3, allocate)
+        self.assertEqual(alive, [0])

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lmcache_cpu_connector import in_process_module
+from lmcache_cpu_connector import in_process_module, wrap_loads
 
 _previous: dict[int, Any] = {}  # the original contents of the last damaged chunk at each position
 
@@ -24,10 +24,7 @@ def replace(chunk: Any, position: int) -> None:
 
 
 def allow_damaged_loads() -> None:
-    engine = in_process_module("cache_engine").LMCacheEngine
-    create = engine.__init__
-
-    def damaging(load: Callable[..., None], rank: int) -> Callable[..., None]:
+    def damaging(rank: int, load: Callable[..., None]) -> Callable[..., None]:
         def batched_to_gpu(chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
             damages_all = Path(f"damage-rank-{rank}").exists() or (0 not in starts and Path("damage-continuations").exists())
             for chunk, start in zip(chunks, starts):
@@ -37,12 +34,7 @@ def allow_damaged_loads() -> None:
 
         return batched_to_gpu
 
-    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
-        create(self, *args, **kwargs)
-        if self.gpu_connector:
-            self.gpu_connector.batched_to_gpu = damaging(self.gpu_connector.batched_to_gpu, self.metadata.worker_id)
-
-    engine.__init__ = initialize
+    wrap_loads(damaging)
 
 
 def allow_damaged_transfers() -> None:

@@ -26,16 +26,19 @@ An engine with an MP server has own_blocks too, but only these files:
 """
 
 import asyncio
+import functools
 import importlib
 import importlib.util
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import plugin_switches
-from lmcache_cpu_connector import in_process_module
+from lmcache_cpu_connector import in_process_module, wrap_loads
 
 
 def watch_transfers() -> None:
@@ -94,18 +97,15 @@ def rounded(chunk: Any) -> Any:
 
 
 def watch_loads() -> None:
-    connector = in_process_module("gpu_connector.gpu_connectors").VLLMPagedMemGPUConnectorV2
-    original = connector.batched_to_gpu
-
-    def load(self: Any, chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
+    def load(original: Callable[..., None], chunks: list[Any], starts: list[int], ends: list[int], **request: Any) -> None:
         if Path("round-loads").exists():
-            chunks = [SimpleNamespace(tensor=rounded(chunk.tensor), metadata=chunk.metadata) for chunk in chunks]
-        original(self, chunks, starts, ends, **request)
+            chunks = [mock.Mock(tensor=rounded(chunk.tensor), metadata=chunk.metadata) for chunk in chunks]
+        original(chunks, starts, ends, **request)
         if Path("loads").exists():
             for chunk, start in zip(chunks, starts):
                 Path("loads", str(start)).write_bytes(chunk.tensor.float().numpy().tobytes())
 
-    connector.batched_to_gpu = load
+    wrap_loads(lambda _, original: functools.partial(load, original))
 
 
 def watch_events() -> None:

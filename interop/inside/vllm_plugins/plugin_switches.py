@@ -23,7 +23,7 @@ def install() -> None:
     """Adds a switch to every repair. It must be called before the engine is created."""
     from kvctrl_lmcache import _connector, _failed_loads, _hooks, _patches
     from kvctrl_lmcache._cache import _cpu, _lossy
-    from kvctrl_lmcache._gpu import _layers
+    from kvctrl_lmcache._gpu import _batches, _layers
     from kvctrl_lmcache._moves import _compatibility
     from kvctrl_lmcache._peers import _peer
     from kvctrl_lmcache._sharing import _adapters, _generations, _keys, _reset, _rules, _scope, _weights
@@ -35,6 +35,7 @@ def install() -> None:
 
     # Most repairs wrap a function of LMCache or vLLM, and are installed through _patches.wrap.
     _patches.wrap = wrap
+    _batches._is_packed = switched("transfer", _batches._is_packed, lambda *_: False)  # LMCache's own code then calls the kernel.
     _start.check = switched("check_start", _start.check, lambda _: None)
 
     # The other repairs have no original to fall back to, so each gets a substitute that does nothing useful.

@@ -38,10 +38,13 @@ NAMES = {
     "torch_dev": "lmcache:torch_dev",
     "init_logger": "lmcache.logging:init_logger",
     "EngineKVFormat": "lmcache.lmcache_native:EngineKVFormat",
+    "TransferDirection": "lmcache.lmcache_native:TransferDirection",
     "MemoryFormat": "lmcache.v1.memory_management:MemoryFormat",
     # LMCache's in-process mode
     "CacheEngineKey": "lmcache.utils:CacheEngineKey",
     "LMCacheEngine": f"{_IN_PROCESS}.cache_engine:LMCacheEngine",
+    "VLLMPagedMemGPUConnectorV2": f"{_IN_PROCESS}.gpu_connector.gpu_connectors:VLLMPagedMemGPUConnectorV2",
+    "VLLMPagedMemGPUConnectorV3": f"{_IN_PROCESS}.gpu_connector.gpu_connectors:VLLMPagedMemGPUConnectorV3",
     "token_database": f"{_IN_PROCESS}.token_database:",
     "TokenDatabase": f"{_IN_PROCESS}.token_database:TokenDatabase",
     "worker": f"{_IN_PROCESS}.cache_controller.worker:",

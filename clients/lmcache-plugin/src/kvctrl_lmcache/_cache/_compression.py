@@ -3,16 +3,19 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
 
 import torch
 
-from .. import _upstream
+from .._gpu import _spare_memory
 from .._lmcache import CPU, DISK, Deserializer, Engine, Entry, Key, Serializer, Tokens
 from . import _cpu, _lossy, _pins
 
+T = TypeVar("T")
 CreateSerde = Callable[..., tuple[Serializer, Deserializer]]
 
-torch_dev = _upstream.get("torch_dev")
+WORKSPACE_CHUNKS = 12  # CacheGen takes about this many times the size of a chunk in GPU memory.
 
 
 @dataclass
@@ -25,17 +28,22 @@ class _Chunk:
 
 def compress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
              event_id: str) -> int:
-    _select_device(engine)
     if not _applies(engine, method, location):
-        return original(engine, tokens, method, location, event_id)
+        return _leave_to_lmcache(original, engine, tokens, method, location, event_id)
     cpu = engine.storage_manager.local_cpu_backend
-    serializer, _ = create_serde(method, engine.metadata, engine.config)
+
+    def encode(pages: list[_Chunk]) -> dict[Key, Entry]:
+        serializer, _ = create_serde(method, engine.metadata, engine.config)
+        return {page.key: serializer.serialize(page.entry) for page in pages}
+
     with _cached_prefix(engine, tokens) as cached:
         name = _pins.digest(tokens)
         pinned = _pins.count_pinned_by_others(cpu, name, [chunk.key for chunk in cached])
         chunks = cached[pinned:]
         # Everything is compressed before anything is replaced, so an error leaves the cache unchanged.
-        compressed = {chunk.key: chunk.entry if _cpu.is_compressed(chunk.entry) else serializer.serialize(chunk.entry) for chunk in chunks}
+        compressed = {chunk.key: chunk.entry for chunk in chunks}
+        if pages := [chunk for chunk in chunks if not _cpu.is_compressed(chunk.entry)]:
+            compressed |= _on_gpu(engine, partial(encode, pages))
         for key, entry in compressed.items():
             if cpu.hot_cache.get(key) is entry:
                 # kvctrl expects two evictions for each compression, so report the end of the previous one.
@@ -50,37 +58,50 @@ def compress(create_serde: CreateSerde, original: Callable[..., int], engine: En
 
 def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str,
                event_id: str) -> int:
-    _select_device(engine)
     if not _applies(engine, method, location):
-        return original(engine, tokens, method, location, event_id)
+        return _leave_to_lmcache(original, engine, tokens, method, location, event_id)
+    with _cached_prefix(engine, tokens) as chunks:
+        compressed = [chunk for chunk in chunks if _cpu.is_compressed(chunk.entry)]
+        done = _on_gpu(engine, partial(_decode, create_serde, engine, method, compressed)) if compressed else 0
+        if done == len(compressed):
+            return chunks[-1].end if chunks else 0
+        if not done:
+            raise RuntimeError("no room in the CPU cache to decompress a chunk")  # kvctrl matches "no room in", so do not reword it.
+        return compressed[done].start
+
+
+def _decode(create_serde: CreateSerde, engine: Engine, method: str, chunks: list[_Chunk]) -> int:
+    """Replaces compressed chunks with pages for as long as there is room, and returns their number."""
     cpu = engine.storage_manager.local_cpu_backend
     _, deserializer = create_serde(method, engine.metadata, engine.config)
     pages: list[Entry] = []  # held to the end, so that a long prompt does not evict its own beginning
-    with _cached_prefix(engine, tokens) as chunks, torch.inference_mode():
-        try:
-            for chunk in chunks:
-                if not _cpu.is_compressed(chunk.entry):
-                    continue
-                with _cpu.waiting_at_most(_cpu.COMMAND_WAIT_SECONDS):
-                    page = cpu.allocate(engine.metadata.get_shapes(chunk.end - chunk.start), engine.metadata.get_dtypes(), engine.fmt)
-                if page is None:
-                    if pages:
-                        return chunk.start
-                    # kvctrl matches "no room in", so do not reword it.
-                    raise RuntimeError("no room in the CPU cache to decompress a chunk")
-                pages.append(page)
-                _cpu.set_lossy(page, True)
+    try:
+        for chunk in chunks:
+            with _cpu.waiting_at_most(_cpu.COMMAND_WAIT_SECONDS):
+                page = cpu.allocate(engine.metadata.get_shapes(chunk.end - chunk.start), engine.metadata.get_dtypes(), engine.fmt)
+            if page is None:
+                break
+            pages.append(page)
+            _cpu.set_lossy(page, True)
+            with torch.inference_mode():
                 page.tensor.copy_(deserializer.deserialize(chunk.entry).tensor)
-                cpu.submit_put_task(chunk.key, page)
-            return chunks[-1].end if chunks else 0
-        finally:
-            _cpu.release(pages)
+            cpu.submit_put_task(chunk.key, page)
+        return len(pages)
+    finally:
+        _cpu.release(pages)
 
 
-def _select_device(engine: Engine) -> None:
-    """Selects the rank's GPU. CacheGen uses the current device, which on the thread that runs commands is the first one."""
-    if torch_dev.is_available() and engine.metadata.local_worker_id < torch_dev.device_count():  # A standalone rank needs none.
-        torch_dev.set_device(engine.metadata.local_worker_id)
+def _on_gpu(engine: Engine, work: Callable[[], T]) -> T:
+    metadata = engine.metadata
+    chunk_bytes = sum(shape.numel() * dtype.itemsize for shape, dtype in zip(metadata.get_shapes(), metadata.get_dtypes()))
+    return _spare_memory.run_with(WORKSPACE_CHUNKS * chunk_bytes, metadata.local_worker_id, work)
+
+
+def _leave_to_lmcache(original: Callable[..., int], engine: Engine, tokens: Tokens, method: str, location: str, event_id: str) -> int:
+    """LMCache creates its codec on the GPU before it looks for chunks."""
+    if not engine.lookup(tokens, search_range=[location]):
+        return 0
+    return _on_gpu(engine, lambda: original(engine, tokens, method, location, event_id))
 
 
 def _applies(engine: Engine, method: str, location: str) -> bool:
