@@ -1,7 +1,7 @@
 """Prepares the tests with a real vLLM, in its Python environment. Each command prints its result as one line of JSON.
 
     vllm_setup.py versions PACKAGE...        the version of each package, or null
-    vllm_setup.py has-gpu
+    vllm_setup.py gpu-memory                 its size in bytes, or 0 without a GPU
     vllm_setup.py download MODEL             the model's directory
     vllm_setup.py truncate SOURCE TARGET N H copies a model with only its first N layers and H heads for keys and values
 """
@@ -25,9 +25,9 @@ def versions(*packages: str) -> dict[str, str | None]:
     return {package: version(package) for package in packages}
 
 
-def has_gpu() -> bool:
+def gpu_memory() -> int:
     import torch
-    return torch.cuda.is_available()
+    return int(torch.cuda.get_device_properties(0).total_memory) if torch.cuda.is_available() else 0
 
 
 def download(model: str) -> str:
@@ -58,5 +58,5 @@ def truncate(source: str, target: str, layers: str, kv_heads: str) -> None:
 
 
 if __name__ == "__main__":
-    command = {"versions": versions, "has-gpu": has_gpu, "download": download, "truncate": truncate}[sys.argv[1]]
+    command = {"versions": versions, "gpu-memory": gpu_memory, "download": download, "truncate": truncate}[sys.argv[1]]
     print(json.dumps(command(*sys.argv[2:])))

@@ -65,7 +65,7 @@ def prepare(vllm: str | None, pair: Pair, run_dir: str) -> Installation:
     cache_dir = os.path.join(HOME, f"vllm-cache-{versions['vllm']}")
     os.makedirs(cache_dir, exist_ok=True)
 
-    gpu = bool(vllm) and run_setup(bin_dir, "look for a GPU", "has-gpu")
+    gpu = bool(vllm) and run_setup(bin_dir, "look for a GPU", "gpu-memory") > 0
     if not gpu:
         kernels.build(os.path.join(bin_dir, "python3"), versions["lmcache"])
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import release
 from engine import INSIDE
-from real_vllm import hashing, install, kernels, model, peers, peers_example, routing
+from real_vllm import gpu, hashing, install, kernels, model, peers, peers_example, routing
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
@@ -117,7 +117,7 @@ def run_upstream(job: Job) -> None:
 def run_kernels(job: Job) -> None:
     launcher = job.launcher
     install.check_import_of_kernels(launcher.installation)
-    modules = ["test_checksum", "test_copies", *([] if mp_mode(launcher.installation) else ["test_mp_copies"]), "test_eviction"]
+    modules = ["test_checksum", "test_copies", "test_streams", *([] if mp_mode(launcher.installation) else ["test_mp_copies"]), "test_eviction"]
     command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", *modules]
     python_path = INSIDE + os.pathsep + launcher.env["PYTHONPATH"]
     env = launcher.env | {"SEED": str(job.seed), "LMCACHE_LOG_LEVEL": "ERROR", "PYTHONPATH": python_path}
@@ -210,6 +210,9 @@ PARTS = (
          lambda job: MPTest(MPFixture(job.launcher, job.model), job.seed).run(), applies_with=(), for_all_pairs=False),
     Part("routing", "the same page: the predictions of POST /query, and the time to first token through vllm-router",
          run_routing, applies_with=(), for_all_pairs=False),
+    Part("gpu", "real streams and graphs, FP8, sleep and CUDA IPC, and the times beside the alternatives. On a CPU, it only tries its code",
+         lambda job: gpu.GPUTest(job.launcher, job.seed).run(job.steps), applies_with=(in_process_mode, mp_mode), steps=gpu.STEPS,
+         for_all_pairs=False),
     Part("hashing", "what 10 GB of files add to a start. It needs an idle machine",
          lambda job: hashing.run(job.launcher), for_all_pairs=False, on_request=True),
 )
