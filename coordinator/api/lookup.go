@@ -144,9 +144,18 @@ func (s *Server) serveLookupByTokens(out *listWriter, bufs *lookupBuffers) error
 		engineRanks[i].Model = space.Model
 		engineRanks[i].Tags = space.Tags
 	}
+	table := s.opts.Directory.Chunks()
+	if bufs.request.Tags.Suffix() == "" { // The name stands for the ranks on all servers of a multi-node engine.
+		ranksOfPart := engineRanks
+		for _, tags := range table.OtherParts(space) {
+			for _, ranks := range ranksOfPart {
+				ranks.Tags = tags
+				engineRanks = append(engineRanks, ranks)
+			}
+		}
+	}
 
 	// A hybrid model stores each kind of layer in its own object group, so the lookup covers every group.
-	table := s.opts.Directory.Chunks()
 	objectGroups := append([]int64{0}, table.GroupsOf(engineRanks[0].Family)...)
 	rankGroups := make([]chunks.RankSet, 0, len(engineRanks)*len(objectGroups))
 	for _, rankGroup := range engineRanks {

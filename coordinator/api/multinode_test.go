@@ -5,11 +5,35 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
+// The suffixes that the engine plugin gives the two servers of one engine, and the second server of other weights.
+const firstPart, secondPart, foreignPart = "~kv00123456789abcde", "~kv01123456789abcde", "~kv01fffffffffffff0"
+
+// storeAs reports that a server has stored a prompt under a model name with a suffix.
+func storeAs(t *testing.T, c *replicas, id, suffix string, seq int, tier string, prompt []uint32) {
+	t.Helper()
+	var entries []string
+	for hash := range slices.Chunk((&variantFleet{replicas: c}).hashes(prompt), 32) {
+		entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%x","model_name":%q,"kv_rank":%d},`+
+			`"size_bytes":10}`, hash, "m"+suffix, chunks.KVRank(1, 0)))
+	}
+	mustSend(t, c.all[0], "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,`+
+		`"event_type":"store","tier":%q,"backend":"x","entries":[%s]}]}`, id, seq, tier, strings.Join(entries, ",")))
+	time.Sleep(time.Second) // virtual time, in which the replica applies the batch
+}
+
 func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
+	t.Run("without the plugin", func(t *testing.T) { testCommonPrefix(t, nil) })
+	t.Run("with the plugin", func(t *testing.T) {
+		testCommonPrefix(t, map[string]string{"a": firstPart, "b": secondPart, "c": "~kv0123456789abcdef"})
+	})
+}
+
+func testCommonPrefix(t *testing.T, suffixes map[string]string) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r, prompt := c.all[0], sequence(16)
 		body := `{"model_name":"m","world_size":1,"token_ids":` + tokensJSON(prompt)
@@ -17,11 +41,10 @@ func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
 			mustSend(t, r, "POST", "/instances",
 				fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":1,"chunk_size":4}`, id))
 		}
-		seq := map[string]int64{}
+		seq := map[string]int{}
 		store := func(id string, tier chunks.Tier, tokens int) {
 			seq[id]++
-			c.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "x"}, seq[id],
-				prompt[:tokens], singleRank)
+			storeAs(t, c, id, suffixes[id], seq[id], tier.String(), prompt[:tokens])
 		}
 		// Each match is written as ID:TOKENS/L1/L2.
 		checkMatch := func(when, want string) {
@@ -84,6 +107,36 @@ func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
 
 		r.dir.SetMultiNodeEngines(nil)
 		checkMatch("the declaration is removed", "a:16/16/0 c:12/12/0")
+	})
+}
+
+func TestMultiNode_NameStandsForThePartsOfOneEngine(t *testing.T) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
+		r, prompt := c.all[0], sequence(8)
+		for _, id := range []string{"a", "b"} {
+			mustSend(t, r, "POST", "/instances",
+				fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":1,"chunk_size":4}`, id))
+		}
+		r.dir.SetMultiNodeEngines([][]string{{"a", "b"}})
+		// count returns how often a response names each server.
+		count := func(path, fields string) [2]int {
+			body := `{"model_name":"m","world_size":1,"token_ids":` + tokensJSON(prompt) + fields + "}"
+			response := r.send(t, "POST", path, body).Body.String()
+			return [2]int{strings.Count(response, `"instance_id":"a"`), strings.Count(response, `"instance_id":"b"`)}
+		}
+
+		storeAs(t, c, "a", firstPart, 1, "l1", prompt)
+		storeAs(t, c, "b", foreignPart, 1, "l1", prompt[:4])
+		if got := count("/directory/match", ""); got != [2]int{} {
+			t.Errorf("got the matches %v from the parts of different weights, want none", got)
+		}
+		storeAs(t, c, "b", secondPart, 2, "l1", prompt)
+		if got := count("/directory/lookup", ""); got != [2]int{2, 2} {
+			t.Errorf("got the placements %v, want both chunks on both servers", got)
+		}
+		if got := count("/directory/lookup", `,"tags":{"revision":"`+secondPart+`"}`); got != [2]int{0, 2} {
+			t.Errorf("got the placements %v for one suffix, want only those of its server", got)
+		}
 	})
 }
 

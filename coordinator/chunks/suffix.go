@@ -6,12 +6,16 @@ import "strings"
 // its MP server under the model's name and a suffix: "~kv" and 16 hexadecimal digits. The index keeps that suffix at
 // the end of the revision tag instead, which makes each suffix a variant of the model that clients know.
 //
+// An engine with several MP servers stores different ranks under the same kv_rank on each, so it has one suffix for
+// each of these parts. They differ only in their first two digits, which are the server's position in its list.
+//
 // Every name that comes from an MP server or its disk passes through FromServer, and every name that goes to one
 // through ToServer.
 
 const (
 	suffixMark   = "~kv"
 	suffixLength = len(suffixMark) + 16
+	partLength   = len(suffixMark) + 2 // the beginning of a suffix, up to the end of the server's position
 )
 
 // CutSuffix splits a model name or a revision before the plugin's suffix, which is "" if there is none.
@@ -22,6 +26,11 @@ func CutSuffix(name string) (before, suffix string) {
 		return name, ""
 	}
 	return name[:start], name[start:]
+}
+
+// isOtherPart reports whether two suffixes belong to different servers of one engine.
+func isOtherPart(a, b string) bool {
+	return a != b && a != "" && b != "" && a[partLength:] == b[partLength:]
 }
 
 // FromServer converts the model name and the tags in an MP server's key to those in the index.

@@ -146,6 +146,24 @@ func (t *Table) Suffixes(s Namespace) (suffixes []string) {
 	return suffixes
 }
 
+// OtherParts returns the sorted tags under which the other servers of a multi-node engine have stored chunks, given
+// the namespace of one server. The result is nil for an engine that has one server, or no suffix.
+func (t *Table) OtherParts(s Namespace) (parts []Tags) {
+	suffix := s.Tags.Suffix()
+	if suffix == "" {
+		return nil
+	}
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	for tags, variant := range t.variants[Namespace{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}] {
+		if variant.keys > 0 && isOtherPart(suffix, variant.suffix) && tags.WithoutSuffix() == s.Tags.WithoutSuffix() {
+			parts = append(parts, tags)
+		}
+	}
+	slices.Sort(parts)
+	return parts
+}
+
 // RunsVariant reports whether a server holds any chunk with the same model and deployment tags as s, for any tenant or
 // LoRA adapter. Without a suffix, such a chunk is the only evidence of how the server's engines were started.
 //

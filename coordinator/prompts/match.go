@@ -75,6 +75,8 @@ type scratch struct {
 	sources []int
 	// prefixes is the buffer in which limitToMultiNodeEngines collects the prefixes of multi-node servers.
 	prefixes []chunks.Prefix
+	// otherParts holds what the servers of multi-node engines can load with the other suffixes of the current variant.
+	otherParts map[partKey]chunks.Prefix
 	// longestL1 caches the results of longestInL1 for the current coverage, by start chunk.
 	longestL1 map[int]int
 }
@@ -109,6 +111,7 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 	s.Shortfalls = s.Shortfalls[:0]
 	if s.serverIndex == nil {
 		s.serverIndex = map[string]int{}
+		s.otherParts = map[partKey]chunks.Prefix{}
 		s.longestL1 = map[int]int{}
 	}
 	clear(s.serverIndex)
@@ -130,6 +133,7 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 	for _, m.tags = range s.variants {
 		prompt := s.Prompt(selector.Namespace, selector.World)
 		prompt.Tags = m.tags
+		m.findOtherParts(prompt, maxStart)
 		table.Cover(prompt, maxStart, &s.coverage, m.addCoverage)
 	}
 }
@@ -175,7 +179,7 @@ func (m *matcher) addCoverage() {
 		return
 	}
 	m.assignSources()
-	engine := attached.Engine{Model: m.selector.Model, Suffix: m.tags.Suffix(), World: max(m.coverage.World, 1)}
+	engine := m.engineWith(m.tags.Suffix())
 	for i := range m.Servers {
 		server := &m.Servers[i]
 		if !m.countsFor(server.ID, engine) {
@@ -260,27 +264,6 @@ func (m *matcher) sourcesOf(server *ServerMatch) []int {
 	return m.sources
 }
 
-// limitToMultiNodeEngines reduces the current prefix of each server of a multi-node engine to the prefix that all of
-// the engine's servers hold. It appends the servers that hold more to m.Shortfalls.
-func (m *matcher) limitToMultiNodeEngines() {
-	m.prefixes = m.prefixes[:0]
-	for i := range m.Servers {
-		if server := &m.Servers[i]; server.current.Chunks > 0 && m.directory.MultiNode(server.ID) {
-			server.current.Instance = server.ID
-			m.prefixes = append(m.prefixes, server.current)
-			server.current = chunks.Prefix{}
-		}
-	}
-	if len(m.prefixes) == 0 {
-		return
-	}
-	limited, shortfalls := m.directory.LimitToEngines(m.prefixes)
-	m.Shortfalls = append(m.Shortfalls, shortfalls...)
-	for _, prefix := range limited {
-		m.server(prefix.Instance).current = prefix
-	}
-}
-
 // addServer raises a server's Usable, Shared, L1, L2 and Served to their values in the current coverage, where those
 // are longer.
 func (m *matcher) addServer(server *ServerMatch) {
@@ -329,21 +312,13 @@ func (m *matcher) extendEngine(e *routers.EnginePrefix) {
 		}
 		return
 	}
-	server := m.registeredServer(e.Server)
-	if server == nil {
-		return
-	}
-	loadable := m.continuation(server, start)
+	loadable := m.partOn(e.Server, start)
 	for _, id := range e.OtherServers {
-		other := m.registeredServer(id)
-		if other == nil {
-			return
-		}
-		part := m.continuation(other, start)
+		part := m.partOn(id, start)
 		loadable.Chunks = min(loadable.Chunks, part.Chunks)
 		loadable.L1 = min(loadable.L1, part.L1)
 	}
-	if loadable.Chunks == start {
+	if loadable.Chunks <= start {
 		return
 	}
 	if e.Disk == 0 {
@@ -352,11 +327,20 @@ func (m *matcher) extendEngine(e *routers.EnginePrefix) {
 	}
 	e.CPU = max(e.CPU, loadable.L1*m.Size)
 	e.Disk = max(e.Disk, loadable.Chunks*m.Size)
-	if start > 0 && loadable.Chunks > m.coverage.Extend(start, server.pools...).Chunks {
-		m.addServed(server, loadable.Chunks)
+	if start > 0 {
+		m.addContinued(e.Server, start, loadable.Chunks)
 		for _, id := range e.OtherServers {
-			m.addServed(m.registeredServer(id), loadable.Chunks)
+			m.addContinued(id, start, loadable.Chunks)
 		}
+	}
+}
+
+// addContinued raises a server's Served if its own chunks of the current coverage continue a GPU's prefix from start
+// to end.
+func (m *matcher) addContinued(id string, start, end int) {
+	server := m.registeredServer(id)
+	if server != nil && server.own != noOwner && end > m.coverage.Extend(start, server.pools...).Chunks {
+		m.addServed(server, end)
 	}
 }
 
