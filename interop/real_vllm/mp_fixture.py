@@ -111,9 +111,9 @@ class MPFixture:
         for node in engines:
             self.wait_engine(node)
 
-    def launch_engine(self, node: Node, model: Model, *flags: str) -> None:
+    def launch_engine(self, node: Node, model: Model, *flags: str, variables: dict[str, str] | None = None) -> None:
         directory = self._engine_dir(node)
-        self._engines[node] = self._launcher.start(os.path.basename(directory), [*Recipe(model).engine(node), *flags], directory)
+        self._engines[node] = self._launcher.start(os.path.basename(directory), [*Recipe(model).engine(node), *flags], directory, variables)
 
     def wait_engine(self, node: Node) -> None:
         wait_healthy(self._engines[node], f"{node.engine_url}/health")

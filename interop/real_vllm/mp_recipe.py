@@ -5,6 +5,7 @@ Every adaptation is in this file, and one that no longer matches the page is an 
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from dataclasses import dataclass
@@ -106,6 +107,13 @@ class Recipe:
             "tcp://*:5657": f"tcp://*:{node.replay_port}",
         })
         return [*command, *self._model.engine_flags()]
+
+    def connector(self, node: Node, options: dict[str, object]) -> list[str]:
+        """Returns flags that add options to the engine's documented connector."""
+        command = self.engine(node)
+        config = json.loads(command[command.index("--kv-transfer-config") + 1])
+        config["kv_connector_extra_config"] |= {f"lmcache.mp.{name}": value for name, value in options.items()}
+        return ["--kv-transfer-config", json.dumps(config)]
 
     def router(self, policy: str, port: int) -> list[str]:
         """Returns the documented router command, or for another policy the same command without the flags of kv_aware."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import release
 from engine import INSIDE
-from real_vllm import gpu, hashing, install, kernels, model, peers, peers_example, routing
+from real_vllm import gpu, hashing, install, kernels, model, mp_connections, peers, peers_example, routing
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
@@ -24,6 +24,7 @@ from real_vllm.manual import ROOT
 from real_vllm.models import ModelsTest
 from real_vllm.mp import MPTest
 from real_vllm.mp_fixture import MPFixture
+from real_vllm.mp_nodes import MPNodesTest
 from real_vllm.mp_restarts import MPRestartsTest
 from real_vllm.mp_sharing import MPSharingTest
 from real_vllm.mp_variants import MPVariantsTest
@@ -117,7 +118,8 @@ def run_upstream(job: Job) -> None:
 def run_kernels(job: Job) -> None:
     launcher = job.launcher
     install.check_import_of_kernels(launcher.installation)
-    modules = ["test_checksum", "test_copies", "test_streams", *([] if mp_mode(launcher.installation) else ["test_mp_copies"]), "test_eviction"]
+    modules = ["test_checksum", "test_copies", "test_streams", "test_eviction"]
+    modules += [] if mp_mode(launcher.installation) else ["test_mp_context", "test_mp_copies"]
     command = [os.path.join(launcher.installation.bin_dir, "python3"), "-m", "unittest", *modules]
     python_path = INSIDE + os.pathsep + launcher.env["PYTHONPATH"]
     env = launcher.env | {"SEED": str(job.seed), "LMCACHE_LOG_LEVEL": "ERROR", "PYTHONPATH": python_path}
@@ -184,6 +186,11 @@ PARTS = (
          lambda job: DisksTest(job.launcher, job.seed).run()),
     Part("mp-restarts", "the plugin while MP servers restart, or drop an idle engine",
          lambda job: MPRestartsTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
+    Part("mp-breaks", "the plugin while the connection to a stalled MP server breaks, or that server dies, over both transports",
+         lambda job: mp_connections.MPConnectionsTest(job.launcher, job.model, job.seed).run(job.steps), applies_with=(mp_mode, on_cpu),
+         steps=mp_connections.STEPS),
+    Part("mp-nodes", "an engine on two MP servers: a shared disk, swapped nodes, and commands by the served name",
+         lambda job: MPNodesTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
     Part("mp-sharing", "the plugin with MP servers: adapters, new weights, restarts, a window, a slow store, split blocks and odd request fields",
          lambda job: MPSharingTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
     Part("mp-hybrid", "a hybrid model, on MP servers with and without --separate-object-groups",

@@ -61,7 +61,7 @@ class Server:
 class ProbeTest(unittest.TestCase):
     def setUp(self) -> None:
         groups = [SimpleNamespace(recurrent_state=True, tokens_per_block=CHUNK), SimpleNamespace(recurrent_state=False, tokens_per_block=2)]
-        self.adapter = mock.Mock(engine_group_infos=groups, lmcache_tokens_per_chunk=CHUNK, _health_event=threading.Event())
+        self.adapter = mock.Mock(_mq_timeout=1, engine_group_infos=groups, lmcache_tokens_per_chunk=CHUNK, _health_event=threading.Event())
         patch = mock.patch.object(_hybrid_probe, "_RETRY_SECONDS", 0)
         patch.start()
         self.addCleanup(patch.stop)

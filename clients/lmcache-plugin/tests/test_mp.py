@@ -3,6 +3,7 @@
 import unittest
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from kvctrl_lmcache._hooks import wrap
 from kvctrl_lmcache._mp import _mp_connector
@@ -54,6 +55,18 @@ class ReportsTest(unittest.TestCase):
 
     def test_other_request_is_freed_by_its_stores(self) -> None:
         self.assertEqual(self.held_after(["", "stores"], is_loading=False), [True, False])
+
+
+class TrackerTest(unittest.TestCase):
+    def test_names_that_a_bucket_cannot_list_are_never_stored(self) -> None:
+        for salt, tag, is_stored in ("a b\n%é", "x", True), ("a\x1b", "x", False), ("\ud800", "x", False), ("a", "\uffff", False):
+            request = SimpleNamespace(request_id="r", cache_salt=salt, kv_transfer_params={"lmcache.tag.t": tag}, lora_request=None,
+                                      all_token_ids=[1] * 8)
+            tracker = SimpleNamespace(max_offload_tokens=None, mm_adjusted_prompt_ids=None)
+            with self.subTest(salt=ascii(salt)), mock.patch("kvctrl_lmcache._sharing._rules.is_cacheable", return_value=True):
+                _mp_connector.get_or_create_request_tracker(mock.Mock(return_value=tracker), mock.Mock(), request)
+                self.assertEqual((tracker.max_offload_tokens is None, tracker.mm_adjusted_prompt_ids is None), (is_stored, is_stored))
+                tracker.cache_salt.encode()  # The lookup still sends it.
 
 
 def register(cache: object, joined: object = None, is_scratch: bool = False, **group_fields: bool) -> object:

@@ -9,7 +9,7 @@ from typing import Any
 from unittest import mock
 
 from kvctrl_lmcache._hooks import wrap
-from kvctrl_lmcache._mp import _pending_transfers, _recovery
+from kvctrl_lmcache._mp import _outages, _pending_transfers, _recovery
 
 
 class Clock:
@@ -30,18 +30,25 @@ class Pool:
 
 
 class Future:
-    """The server responds when it has begun to copy, and the copy ends later."""
+    """The server responds when it has begun to copy, and the copy ends later. Like LMCache's, it raises the error of a response."""
 
     def __init__(self, clock: Clock, responds_at: float, ends_at: float) -> None:
-        self.clock, self.ends_at = clock, ends_at
-        self.result: object = None
-        self.raw_future_ = SimpleNamespace(query=lambda: clock.now >= responds_at or self.result is not None, set_result=self._set_result)
+        self.clock, self.ends_at, self.queries = clock, ends_at, 0
+        self.response = SimpleNamespace(query=lambda: clock.now >= responds_at, result=self._respond, exception_=None)
+        self.raw_future_ = self.response
 
-    def _set_result(self, result: object) -> None:
-        self.result = result
+    def _respond(self, _timeout: object) -> tuple[bytes, bool]:
+        if self.response.exception_:
+            raise self.response.exception_
+        return b"event", True
+
+    @property
+    def result(self) -> Any:
+        return self.raw_future_.result(None) if self.raw_future_.query() else None
 
     def query(self) -> bool:
-        return self.clock.now >= self.ends_at or self.result is not None
+        self.queries += 1
+        return self.result is not None and (not self.result[0] or self.clock.now >= self.ends_at)
 
 
 class Adapter:
@@ -77,8 +84,10 @@ class TransfersTest(unittest.TestCase):
         def last_break(_: object) -> float:
             return max((time for time in self.breaks if time <= self.clock.now), default=-math.inf)
 
+        self.proof_at = math.inf
+        self.watch = mock.Mock(return_value=SimpleNamespace(is_set=lambda: self.clock.now >= self.proof_at))
         patches: list[Any] = [mock.patch.multiple(_pending_transfers, time=self.clock, _transfers=[], _logger=self.log),
-                              mock.patch.object(_recovery, "last_break", last_break)]
+                              mock.patch.object(_recovery, "last_break", last_break), mock.patch.object(_outages, "watch", self.watch)]
         for patch in patches:
             patch.start()
             self.addCleanup(patch.stop)
@@ -168,18 +177,45 @@ class TransfersTest(unittest.TestCase):
         self.start_of_step(1)
         later = self.store([2], responds_at=8, ends_at=9)
         self.assertEqual(self.start_of_step(2), 9)
-        self.assertIsNone(later.result)
+        self.assertEqual(later.result, (b"event", True))
 
     def test_grpc_needs_no_barrier(self) -> None:
         self.adapter.req_client = mock.Mock(spec=[])
         self.store([1], responds_at=20, ends_at=21)
         self.assertEqual(self.start_of_step(1), 21)
 
-    def test_first_break_of_the_connection_ends_the_wait(self) -> None:
-        self.adapter.resumes_at = 20.5  # A response over the next connection proves nothing.
-        self.store([1], responds_at=math.inf)
+    def test_only_proof_ends_the_wait_after_a_break(self) -> None:
+        self.adapter.resumes_at, self.proof_at = 20.5, 90  # The barrier from before the break proves nothing.
+        unanswered, queued = self.store([1], responds_at=math.inf), self.store([2])
+        self.adapter.load("request", [3], Future(self.clock, math.inf, math.inf))
         self.breaks += range(20, 100)  # A proxy accepts connections, and closes them.
+        self.assertEqual([self.start_of_step(1), self.start_of_step(2, 3)], [90, 90])
+        self.watch.assert_called_once()
+        self.assertEqual((unanswered.result, queued.result), ((b"", False), (b"event", True)))
+
+    def test_copy_that_ends_after_a_break_needs_no_other_proof(self) -> None:
+        self.store([1], ends_at=30)
+        self.breaks.append(20)
+        self.assertEqual(self.start_of_step(1), 30)
+
+    def test_error_of_grpc_is_no_proof_and_never_reaches_lmcache(self) -> None:
+        self.adapter.req_client, self.proof_at = mock.Mock(spec=[]), 60
+        store = self.store([1])
+        store.response.exception_ = ConnectionError()
+        self.assertFalse(store.query())
+        self.assertEqual((self.start_of_step(1), store.result), (60, (b"", False)))
+
+    def test_rank_that_copies_itself_needs_no_proof(self) -> None:
+        self.adapter.submit("request", SimpleNamespace(block_ids=[[1]]), SimpleNamespace(query=lambda: False))
+        self.breaks += range(20, 100)
         self.assertEqual(self.start_of_step(1), 20 + _recovery.SETTLE_SECONDS)
+
+    def test_step_queries_an_unrelated_transfer_once(self) -> None:
+        unrelated, _ = self.store([1]), self.store([2], ends_at=3)
+        metadata = self.schedule(2)
+        _pending_transfers.update_requests(lambda *_: None, None, SimpleNamespace(kv_connector_metadata=metadata))
+        _pending_transfers.handle_preemptions(lambda *_: None, None, metadata)
+        self.assertEqual((self.clock.now, unrelated.queries), (3, 1))
 
     def test_earlier_break_does_not_end_the_wait(self) -> None:
         self.breaks.append(-1)

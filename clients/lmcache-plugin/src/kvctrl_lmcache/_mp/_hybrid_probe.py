@@ -22,6 +22,7 @@ from . import _recovery
 
 STORE_SECONDS = 30  # A full server stores nothing until its next eviction.
 _RETRY_SECONDS = 0.25
+_POLL_SECONDS = 0.001
 _FIRST_TOKEN = 1 << 30  # beyond every vocabulary, so that no request can hit the chunks
 _ANY_BLOCK = 1  # The server only reads it.
 _UNSAFE = ("this model has Mamba or linear-attention layers, so its MP server would give it wrong answers. "
@@ -94,6 +95,11 @@ class _Probe:
         with self._session(chunks=2) as (name, key):
             event = adapter.transfer_ctx.create_recorded_event()
             store = adapter.transfer_ctx.submit_store(name, key, adapter.kv_caches, blocks, event, adapter.blocks_in_chunk)
+            deadline = time.monotonic() + adapter._mq_timeout
+            while not store.query():  # Its own wait would never end if the server died during the copy.
+                if time.monotonic() >= deadline:
+                    raise TimeoutError
+                time.sleep(_POLL_SECONDS)
             return bool(store.result(adapter._mq_timeout))
 
     @contextmanager

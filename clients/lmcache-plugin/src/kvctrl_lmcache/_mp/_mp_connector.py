@@ -4,15 +4,35 @@ The connector reports the end of a request's stores even if it has none. If the 
 client gives up or the load fails, vLLM frees its blocks at the first of the two reports, and crashes at the second.
 """
 
+import re
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 
 from .. import _request_fields
+from .._cache import _lookups
 from .._lmcache import CacheLayout, LayerSpec, MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
 from .._refusals import refuse
 from .._sharing import _generations, _rules, _scope
 
+# XML forbids these characters, so one object with them in its name makes every listing of a bucket fail in LMCache.
+_UNLISTABLE = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
+
 _loading: set[str] = set()  # the requests that have ended before their loads
+_has_sleep_mode: ContextVar[bool] = ContextVar("has_sleep_mode", default=False)
+
+
+def register_kv_caches(original: Callable[..., object], connector: MPConnector, *args: object, **kwargs: object) -> object:
+    with _lookups.setting(_has_sleep_mode, connector._vllm_config.model_config.enable_sleep_mode):
+        return original(connector, *args, **kwargs)
+
+
+def share_memory(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+    """LMCache calls this only if the server copies the blocks. A rank that copies them itself can sleep."""
+    if _has_sleep_mode.get():
+        refuse("an MP server cannot serve an engine with sleep mode, because it would keep using the GPU memory from before a sleep. "
+               "Remove --enable-sleep-mode, or use LMCache in process")
+    return original(*args, **kwargs)
 
 
 def apply_kv_cache_group_edits(is_scratch: Callable[[LayerSpec], bool], original: Callable[..., Mapping[str, object]],
@@ -43,7 +63,9 @@ def get_or_create_request_tracker(original: Callable[..., MPTracker], connector:
     tracker.cache_salt = _scope.tenant_of(request)
     if not isinstance(tracker.max_offload_tokens, int):  # It comes from the client.
         tracker.max_offload_tokens = None
-    if _rules.is_cacheable(connector, request):
+    if _UNLISTABLE.search(tracker.cache_salt):
+        tracker.cache_salt = ""
+    if _rules.is_cacheable(connector, request) and _is_listable(request):
         tags = _scope.adapter_tags(request)
         mask = _scope.mask(request.kvctrl_adapter, tags) if tags else ()
     else:
@@ -54,6 +76,12 @@ def get_or_create_request_tracker(original: Callable[..., MPTracker], connector:
     tracker.kvctrl_request = request
     tracker.kvctrl_has_states = model.is_hybrid or model.is_attention_free
     return tracker
+
+
+def _is_listable(request: Request) -> bool:
+    """The request's tenant and tags become part of its objects' names."""
+    tags = (f"{name} {value}" for name, value in (request.kv_transfer_params or {}).items() if name.startswith(_scope.TAG_PREFIX))
+    return not any(map(_UNLISTABLE.search, (request.cache_salt or "", *tags)))
 
 
 def get_store_metadata(original: Callable[..., MPStore | None], tracker: MPTracker, *args: object, **kwargs: object) -> MPStore | None:

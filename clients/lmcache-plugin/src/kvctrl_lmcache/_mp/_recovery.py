@@ -4,7 +4,7 @@ LMCache recovers only after a heartbeat has failed. None fails if the server is 
 the engine before its first request, which starts the heartbeats. Two more events therefore start that recovery:
 
 1. The connection breaks. That counts as a failed heartbeat, so LMCache also gives up the lookups and transfers that it has lost.
-   The server may have survived, so a rank first gives its transfers time to end, before vLLM reuses their blocks.
+   A rank first gives its transfers time to end. _pending_transfers protects the blocks of those that do not.
 2. The server refuses a transfer, as after it has dropped an idle engine. The next heartbeat then registers the engine. The
    server still counts as healthy, because LMCache would otherwise free blocks that other transfers may still be using.
 """
@@ -37,6 +37,7 @@ def create_scheduler_adapter(original: Callable[..., None], adapter: MPScheduler
 
 def create_worker_adapter(original: Callable[..., None], adapter: MPWorkerAdapter, *args: object, **kwargs: object) -> None:
     original(adapter, *args, **kwargs)
+    adapter.kvctrl_server_url = kwargs.get("server_url")
     _watch(adapter.req_client, adapter._health_event)
 
 
