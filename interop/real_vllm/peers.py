@@ -133,9 +133,9 @@ class PeersTest:
         """Compares a decoding step beside requests that wait for their reads with one of an engine that does not read."""
         fixture = self._fixture
         prompt = fixture.held_by(fixture.a)
-        flags = "--served-model-name", SERVED_MODEL
-        reader = fixture.add_engine("vllm-reader", *flags, yaml=reads_yaml() + "lookup_timeout_ms: 600000\n")
-        plain = fixture.add_engine("vllm-plain", *flags)
+        flags, variables = ("--served-model-name", SERVED_MODEL), {"TEST_WITHOUT_SWITCHES": "1"}
+        reader = fixture.add_engine("vllm-reader", *flags, yaml=reads_yaml() + "lookup_timeout_ms: 600000\n", variables=variables)
+        plain = fixture.add_engine("vllm-plain", *flags, variables=variables)
         with contextlib.ExitStack() as waiting, fixture.holding_transfer(reader):
             for _ in range(WAITING_REQUESTS):
                 waiting.enter_context(traffic.open_request(reader, prompt.tokens, **DO_NOT_STORE))

@@ -16,6 +16,7 @@
 A request with "vllm_xargs": {"own_blocks": true} shares no blocks in vLLM's own cache. Unlike a salt, that does not affect LMCache.
 With TEST_HUB_CACHE in its environment, an engine reads models from that cache, and names them as if it were online.
 With TEST_WITHOUT_READ_FILE, its LMCache lacks a method that kvctrl-lmcache repairs.
+With TEST_WITHOUT_SWITCHES, no repair can be turned off, which saves a look at a file in each call.
 
 An engine with an MP server has own_blocks too, but only these files:
 
@@ -249,4 +250,5 @@ def register() -> None:
         allow_short_loans()
         watch_handshakes()
         watch_awaited_stores()
-        plugin_switches.install()
+        if not os.environ.get("TEST_WITHOUT_SWITCHES"):
+            plugin_switches.install()
