@@ -149,6 +149,19 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(self.contents(), Contents(memory="bdef", disk="adef"))
         self.assertEqual(cast(Page, page.copy).references, 1)
 
+    async def test_no_lookup_waits_for_the_file_system(self) -> None:
+        Path(self.disk.path, OLD).touch()
+        remove, were_locked = os.remove, []
+
+        def record(path: str) -> None:
+            if path:
+                were_locked.append(self.disk.disk_lock.locked())
+            remove(path)
+
+        with mock.patch("os.remove", record):
+            await self.clear_disk()
+        self.assertEqual(were_locked, 7 * [False])
+
     async def test_a_missing_file_is_no_obstacle(self) -> None:
         os.remove(self.disk.dict["c"].path)
         self.assertEqual(await self.clear_disk(), 6)

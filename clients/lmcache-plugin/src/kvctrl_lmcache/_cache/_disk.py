@@ -23,32 +23,21 @@ def _forget_all(disk: DiskBackend) -> None:
     discard(disk, keys)
 
 
-def evict(disk: DiskBackend, keys: Iterable[Key]) -> None:
-    """Removes chunks, except those that are held."""
-    with disk.disk_lock:
-        for key in keys:
-            if key in disk.dict and not disk.dict[key].is_pinned:
-                _evict_locked(disk, key)
-
-
 def discard(disk: DiskBackend, keys: Iterable[Key]) -> None:
-    """Is like evict, but does not wait for the deletion of the files."""
+    """Removes chunks, except those that are held. It does not wait for the deletion of their files."""
     for key in keys:
         with disk.disk_lock:
             if key in disk.dict and not disk.dict[key].is_pinned:
-                _discard_locked(disk, key)
+                _trash.add(forget_locked(disk, key))
 
 
-def _discard_locked(disk: DiskBackend, key: Key) -> None:
+def forget_locked(disk: DiskBackend, key: Key) -> str:
+    """Removes a chunk without any I/O, and returns the path of its file, which the caller must delete."""
     file = disk.dict[key]
-    _trash.add(file.path)
-    file.path = ""  # LMCache's own deletion then fails without any I/O, and remove finishes its work.
-    _evict_locked(disk, key)
-
-
-def _evict_locked(disk: DiskBackend, key: Key) -> None:
-    disk.current_cache_size -= disk.dict[key].size  # LMCache does this only for its own evictions.
+    path, file.path = str(file.path), ""  # LMCache's own deletion then fails at once, and remove finishes its work.
+    disk.current_cache_size -= file.size  # LMCache does this only for its own evictions.
     disk.remove(key, force=False)
+    return path
 
 
 def make_room(original: Callable[..., None], disk: DiskBackend, key: Key, memory_obj: Entry, *args: object, **kwargs: object) -> None:
@@ -59,7 +48,7 @@ def make_room(original: Callable[..., None], disk: DiskBackend, key: Key, memory
         while is_new and disk.current_cache_size + size > disk.max_cache_size:
             if not (candidates := disk.cache_policy.get_evict_candidates(disk.dict, num_candidates=1)):
                 return
-            _discard_locked(disk, candidates[0])
+            _trash.add(forget_locked(disk, candidates[0]))
     original(disk, key, memory_obj, *args, **kwargs)
 
 
@@ -80,7 +69,7 @@ def read_file(original: Callable[..., None], disk: DiskBackend, key: Key, buffer
         _pins.cut(disk, [key])
         with disk.disk_lock:
             if key in disk.dict:
-                _evict_locked(disk, key)
+                _trash.add(forget_locked(disk, key))
         raise
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from .._lmcache import DiskBackend, Key
-from . import _directories, _disk
+from . import _directories, _disk, _trash
 
 # The model, the number of ranks, the rank, the hash, the data type, and optionally a layer and tags.
 NAME = re.compile(r".+@\d+@(?P<rank>\d+)@(?P<hash>-?[0-9a-f]+)@(half|double|bool|(b?float|u?int|fp8)(\d+|_e\dm\d\w*)?)(@\d+)?(@[^@]+%[^@]*)*\.pt")
@@ -59,31 +59,21 @@ def find_unlisted(disk: DiskBackend, paths: Iterable[str]) -> dict[str, int]:
 
 def delete_chunk(disk: DiskBackend, key: Key) -> int:
     """Removes a chunk unless it is held, and returns the number of its tokens, or 0. Raises OSError if its file remains."""
-    file = disk.dict.get(key)
-    if file is None:
-        return 0
-    path = disk._key_to_path(key)
-    with _opened(path):
-        _disk.evict(disk, [key])
-        with disk.disk_lock, contextlib.suppress(FileNotFoundError):
-            if key not in disk.disk_worker.put_tasks and key not in disk.dict:
-                os.remove(path)  # The eviction hides its error.
-    return 0 if disk.dict.get(key) is file else file.shape[file.fmt.token_dim()]
+    with _trash.deleting(path := disk._key_to_path(key)):
+        with disk.disk_lock:
+            file = disk.dict.get(key)
+            if file is None or file.is_pinned:
+                return 0
+            _disk.forget_locked(disk, key)
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(path)
+    return int(file.shape[file.fmt.token_dim()])
 
 
 def delete_unlisted(disk: DiskBackend, path: str, modified: int) -> bool:
     """Deletes a file that the disk did not list when it was found, unless its chunk has been stored again since then."""
-    with _opened(path), disk.disk_lock, contextlib.suppress(FileNotFoundError):  # No write can begin under this lock.
+    with _trash.deleting(path), contextlib.suppress(FileNotFoundError):
         if path not in map(disk._key_to_path, disk.disk_worker.put_tasks.copy()) and os.stat(path).st_mtime_ns == modified:
             os.remove(path)
             return True
     return False
-
-
-@contextlib.contextmanager
-def _opened(path: str) -> Iterator[None]:
-    """An open file's blocks are freed only when it is closed. That slow part thus runs without the lock that lookups need."""
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):
-            stack.callback(os.close, os.open(path, os.O_RDONLY))
-        yield

@@ -23,6 +23,7 @@ def acquire(directory: str) -> int:
         fcntl.flock(lock, fcntl.LOCK_EX)
         os.write(lock, _reach(lock).encode())
         os.fsync(lock)
+        renew(directory)  # A lease that cannot be renewed would expire while its rank runs.
     except OSError:
         os.close(lock)
         os.remove(path)

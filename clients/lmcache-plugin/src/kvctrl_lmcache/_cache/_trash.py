@@ -5,6 +5,7 @@ import functools
 import os
 import queue
 import threading
+from collections.abc import Iterator
 
 _queue: queue.SimpleQueue[str] = queue.SimpleQueue()
 _doomed: set[str] = set()  # A path leaves it only after its deletion.
@@ -27,6 +28,17 @@ def make_way(path: str) -> None:
         _delete(path)
     with contextlib.suppress(queue.Empty):
         _delete(_queue.get_nowait())
+
+
+@contextlib.contextmanager
+def deleting(path: str) -> Iterator[None]:
+    """Lets the caller delete a file itself, without the lock that lookups need. No write of that file begins until the block ends."""
+    with _deleting:
+        _doomed.add(path)
+        try:
+            yield
+        finally:
+            _doomed.remove(path)
 
 
 def _delete(path: str) -> None:

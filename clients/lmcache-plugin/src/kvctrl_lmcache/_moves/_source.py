@@ -58,7 +58,7 @@ def move(protocol: ModuleType, original: Callable[..., int], engine: Engine, tok
         if old_position == CPU:
             _cpu.evict(cpu, keys[pinned:])
         else:
-            _disk.evict(disk, keys[pinned:])
+            _disk.discard(disk, keys[pinned:])
     return removal
 
 
