@@ -136,6 +136,7 @@ class Rank:
         engine = mock.Mock(
             config=SimpleNamespace(chunk_size=1, lookup_timeout_ms=1000 * timeout_seconds, min_retrieve_tokens=0),
             store_location=None,
+            lmcache_worker=None,
             metadata=SimpleNamespace(model_name="model", kv_dtype="half", kv_shape=(1,), worker_id=number),
         )
         engine.token_database.process_tokens = process_tokens

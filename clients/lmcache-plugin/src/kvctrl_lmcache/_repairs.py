@@ -43,6 +43,13 @@ REPAIRS = (
     Repair(ENGINE, "A worker obeys commands that are late, or meant for another. A clear ignores its tokens, and does nothing on a disk. "
                    "Pins never end, and can fill a cache",
            Wrap("LMCacheWorker.handle_request", "_worker._command_socket.handle_request")),
+    Repair(ENGINE, "Not a bug: the worker reports its hit rate, its events and its hashes",
+           Extend("worker.HeartbeatMsg", kvctrl_report=""),
+           Extend("worker.DeRegisterMsg", kvctrl_report=""),
+           Wrap("LMCacheWorker._send_heartbeat_msg", "_reports._message.send"),
+           Wrap("LMCacheWorker.put_msg", "_reports._message.send"),
+           Wrap("BatchedMessageSender._start_background_thread", "_reports._message.start_sender"),
+           Wrap("BatchedMessageSender.add_kv_op", "_reports._counting.add_event", "OpType.ADMIT")),
 
     # The in-process engine: its cache
     Repair(ENGINE, "Engines find chunks that they cannot read, or that LMCache issue 4463 has corrupted",
@@ -209,6 +216,11 @@ REPAIRS = (
            Wrap("LMCacheConnectorV1Impl.get_finished", "_connector.get_finished")),
     Repair(CONNECTOR, "Not a bug: the in-process load in the report for kvctrld verify",
            Wrap("LMCacheConnectorV1Impl.update_state_after_alloc", "_verify.update_state_after_alloc")),
+    Repair(CONNECTOR, "Not a bug: the prompts in the worker's report",
+           Wrap("LMCacheConnectorV1Impl.update_state_after_alloc", "_reports._counting.update_state_after_alloc"),
+           Wrap("LMCacheConnectorV1Impl.build_connector_meta", "_reports._counting.build_connector_meta"),
+           Wrap("LMCacheConnectorV1Impl.start_load_kv", "_reports._counting.start_load_kv"),
+           Wrap("LMCacheEngine.lookup", "_reports._counting.lookup")),
 
     # The MP connector
     Repair(MP, "LMCache's connector crashes without this class, which vLLM 0.36 lacks",

@@ -14,6 +14,7 @@ from .._cache import _cpu
 from .._cache._eviction_holds import hold_for_transfer
 from .._lmcache import Engine, Entry, Key, P2PBackend
 from .._moves import _compatibility, _transfer
+from .._reports import _counting
 from .._sharing import _weights
 from . import _handshake, _lender, _links, _metrics, _stores
 from ._idle import IdleConnection
@@ -146,6 +147,7 @@ class Peer:
             keys, identity = keys[:len(pages)], _compatibility.weights_in(description)
             with _weights.of(self._cpu).accepting(identity, "the peer"):  # The weights may have changed during the transfer.
                 self._cpu.batched_submit_put_task(keys, pages)
+            _counting.mark_from_peer(self._engine, keys)
             if need.may_store:
                 _stores.start(self._engine, identity, keys)
             return sum(page.get_physical_size() for page in pages)

@@ -1,0 +1,66 @@
+"""Adds a report to a worker's heartbeats and to its deregistration. pluginwire.Report in kvctrl describes its fields."""
+
+import json
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from .._lmcache import Engine, EventSender, Worker
+from . import _counting
+
+T = TypeVar("T")
+
+_logger = logging.getLogger(__package__)
+
+
+@dataclass
+class _Run:
+    id: int = field(default_factory=lambda: secrets.randbits(63))  # vLLM seeds the module random.
+    started: float = field(default_factory=time.monotonic)
+    senders: list[EventSender] = field(default_factory=list)
+
+
+_runs: WeakKeyDictionary[Worker, _Run] = WeakKeyDictionary()
+
+
+def _run_of(worker: Worker) -> _Run:
+    return _runs.get(worker) or _runs.setdefault(worker, _Run())
+
+
+def start_sender(original: Callable[..., None], sender: EventSender) -> None:
+    _run_of(sender.lmcache_worker).senders.append(sender)
+    original(sender)
+
+
+def send(original: Callable[..., T], worker: Worker, message: Any) -> T:
+    if hasattr(message, "kvctrl_report"):
+        try:
+            message.kvctrl_report = json.dumps(_report(worker), separators=(",", ":"))
+        except Exception:  # The message matters more.
+            _logger.exception("kvctrl-lmcache cannot report this engine's hit rate")
+    return original(worker, message)
+
+
+def _report(worker: Worker) -> dict[str, object]:
+    run, usage = _run_of(worker), _counting.usage_of(worker)
+    engine = worker.lmcache_engine
+    return {
+        "run": run.id,
+        "uptime_ms": round(1000 * (time.monotonic() - run.started)),
+        "events": {sender.location: sender.sequence_number for sender in run.senders},
+        "usage": usage.totals() if usage and engine.metadata.engine_id is not None else None,  # Only vLLM sets it.
+        **_probe(engine),
+    }
+
+
+def _probe(engine: Engine) -> dict[str, int]:
+    """Returns the key of a fixed chunk, from which kvctrl can tell whether it computes the same keys."""
+    if engine.config.enable_blending:  # Its chunks end at separators.
+        return {}
+    size = engine.config.chunk_size
+    _, _, key = next(iter(engine.token_database.process_tokens(list(range(size)), make_key=False)))
+    return {"chunk_size": size, "probe_key": key % 2**64}
