@@ -9,7 +9,7 @@ from pathlib import Path
 
 import release
 from engine import INSIDE
-from real_vllm import gpu, hashing, install, kernels, model, mp_connections, peers, peers_example, routing
+from real_vllm import gpu, hashing, install, kernels, model, mp_connections, peers, peers_example, routing, served
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
@@ -203,6 +203,8 @@ PARTS = (
          lambda job: VerifyTest(job.launcher, job.seed).run(), for_all_pairs=False),
     Part("round-robin", "the hit rate and the time to first token behind round robin, with and without reads from peers",
          lambda job: RoundRobinTest(job.launcher, job.seed).run(), for_all_pairs=False),
+    Part("served", "the served hit rate against vLLM's cached_tokens, and the reason for its drop. With PRODUCTION_STACK, behind the router",
+         lambda job: served.ServedTest(job.launcher, job.router, job.seed).run(job.steps), steps=served.STEPS, with_router=True),
     Part("deployment", "the page's own commands on clean Debian machines, which needs root. Its last step needs PRODUCTION_STACK",
          lambda job: DeploymentTest(job.launcher.installation, job.router, job.launcher.run_dir, job.seed).run(),
          prerequisites=(debian_machines,), for_all_pairs=False, with_router=True, in_namespace=False),

@@ -6,23 +6,20 @@ Two engines serve one model, and a third serves another in the same cluster.
 from __future__ import annotations
 
 import json
-import os
 import random
 from pathlib import Path
 from typing import Any
 
-from cluster_files import inherited_environment
-from processes import Process
 from real_vllm.chat import random_text
 from real_vllm.client import call
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
 from real_vllm.install import Router
-from real_vllm.launcher import Launcher, wait_healthy
-from real_vllm.manual import ROOT
+from real_vllm.launcher import Launcher
 from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.mp_recipe import SERVED_MODEL
 from real_vllm.outputs import Engine, OutputChecker, eventually, expect, reset_prefix_cache
+from real_vllm.router import start_router
 from real_vllm.variants import PLAIN, Variant, Variants, tenant
 
 OTHER_MODEL = "other"
@@ -103,25 +100,10 @@ class TenantsTest:
 
     def _start_router(self) -> str:
         fixture = self._fixture
-        port = self._fixture.ports.take()
         backends = [
             (fixture.a, SERVED_MODEL), (fixture.a, "sql"),
             (fixture.b, SERVED_MODEL), (fixture.b, "sql"),
             (self._other, OTHER_MODEL),
         ]
-        command = [
-            os.path.join(self._router.bin_dir, "python3"), "-m", "kvctrl.production_stack",
-            "--host", "127.0.0.1", "--port", str(port),
-            "--routing-logic", "kvaware", "--service-discovery", "static",
-            "--static-backends", ",".join(engine.url for engine, _ in backends),
-            "--static-models", ",".join(model for _, model in backends),
-        ]
-        client_path = os.path.join(ROOT, "clients", "python", "src")
-        env = inherited_environment() | {"KVCTRL_DEADLINE": "30", "PYTHONPATH": client_path}
-        # The shell loads the operator's environment file, which it gets as $0, and then runs the command.
-        script = f'. "$0" && KVCTRL_ADDR={fixture.cluster.endpoint.url} exec "$@"'
-        shell_command = ["bash", "-c", script, fixture.cluster.files.path("operator/env"), *command]
-        log_path = os.path.join(self._launcher.run_dir, "router.log")
-        router = Process("router", shell_command, log_path, env, self._launcher.run_dir)
-        wait_healthy(router, f"http://127.0.0.1:{port}/health")
-        return f"http://127.0.0.1:{port}"
+        url, _ = start_router(self._router, fixture, backends, self._launcher.run_dir)
+        return url
