@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/registry"
@@ -116,8 +117,33 @@ func hitCases(prompt []int64) []diagnosisCase {
 			setUp: func(r *rig, keys []lmcache.Key) {
 				r.registerWith("a", 0, keys[0])
 			},
-			wantReasons: []string{"hit", "prefix_only"},
+			wantReasons: []string{"prefix_only", "hit"},
 			wantText:    `instance "a" does not hold chunk 2 of 2 (tokens 256 to 511)`,
+		},
+		{
+			name: "rest_evicted",
+			setUp: func(r *rig, keys []lmcache.Key) {
+				r.register("a", 0)
+				r.admitNumbered(numberedEvents{instance: "a"}, keys...)
+				r.evictNumbered(numberedEvents{instance: "a", firstSeq: 3}, keys[1:]...)
+			},
+			wantReasons: []string{"rest_evicted", "hit"},
+			wantText:    "chunk 2 of 2 (tokens 256 to 511) was stored, but its last holder has evicted it",
+		},
+		{
+			name: "events_missing, keys_unknown: another engine may hold the rest",
+			setUp: func(r *rig, keys []lmcache.Key) {
+				r.registerWith("a", 0, keys[0])
+				r.register("unseen", 0)
+				for _, uptime := range []time.Duration{0, time.Minute} {
+					r.s.opts.Reports.Receive(registry.WorkerRef{Instance: "unseen"}, pluginwire.Report{
+						UptimeMs: uptime.Milliseconds(), Events: map[string]int64{registry.CPULocation: 2},
+						ChunkSize: 256, ProbeKey: uint64(unrelatedKey),
+					})
+				}
+			},
+			wantReasons: []string{"prefix_only", "hit", "events_missing", "keys_unknown"},
+			wantText:    "engine unseen: its hashes match no profile",
 		},
 		{
 			name: "compressed_prompts",
@@ -201,7 +227,7 @@ func hitCases(prompt []int64) []diagnosisCase {
 				r.admit("a", 0, registry.CPULocation, keys[:2]...)
 				r.admit("a", 1, registry.CPULocation, keys[0])
 			},
-			wantReasons: []string{"hit", "prefix_only", "ranks_incomplete"},
+			wantReasons: []string{"prefix_only", "hit", "ranks_incomplete"},
 			wantText:    `chunk 2 is held by rank 0 of instance "a" but not by rank 1`,
 		},
 	}

@@ -82,7 +82,7 @@ func TestDiagnose_Response(t *testing.T) {
 	if len(d.Profiles) != 1 || len(d.Profiles[0].Instances) != 1 || d.Profiles[0].HitChunks != 1 {
 		t.Errorf("got profiles %+v for instance b, want one profile with one instance and one chunk", d.Profiles)
 	}
-	wantEqual(t, "reasons for instance b", strings.Join(codesOfReasons(d), " "), "hit prefix_only")
+	wantEqual(t, "reasons for instance b", strings.Join(codesOfReasons(d), " "), "prefix_only hit")
 }
 
 func TestDiagnose_DoesNotAffectProfileDetection(t *testing.T) {
@@ -147,7 +147,7 @@ func BenchmarkDiagnose(b *testing.B) {
 	}
 	p := promptkeys.Prompt{Tokens: counting(100_000, 2048)}
 	for b.Loop() {
-		d := diagnose.Explain(r.s.opts.Finder, r.state.Registry(), p, 0, time.UnixMicro(registeredAt))
+		d := diagnose.Explain(r.s.opts.Finder, r.state.Registry(), r.s.opts.Reports, p, 0, time.UnixMicro(registeredAt))
 		if d.Reasons[0].Code != "unknown_profile" {
 			b.Fatalf("got reasons %+v, want unknown_profile first", d.Reasons)
 		}

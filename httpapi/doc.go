@@ -11,7 +11,7 @@
 // Usage:
 //
 //	s, err := httpapi.New(httpapi.Options{Node: node, State: fsm,
-//		Executor: exec, Ingest: workers, Finder: finder})
+//		Executor: exec, Ingest: workers, Reports: collector, Finder: finder})
 //	err = s.Open()     // starts listening; Addr returns the address
 //	err = s.Serve(ctx) // until ctx ends; then lets running requests finish
 //	err = s.Close(ctx)

@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/ingest"
+	"github.com/kvctrl/kvctrl/ingest/reports"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/routers"
@@ -196,7 +197,8 @@ type rig struct {
 func newRig(t testing.TB, change ...func(*Options)) *rig {
 	t.Helper()
 	r := &rig{t: t, node: &fakeNode{}, state: newState(), exec: &fakeExecutor{}, in: &fakeIngest{}}
-	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Version: "test",
+	collector := reports.New(reports.Options{Registry: r.state.Registry, IsCurrent: func() bool { return true }})
+	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Reports: collector, Version: "test",
 		Options: rest.Options{Addr: "127.0.0.1:0"}, Finder: finder(t, "builtin@0")}
 	if _, isFuzzer := t.(*testing.F); testing.Verbose() && !isFuzzer { // A fuzz target must not log to its F.
 		o.Logger = hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug})

@@ -36,6 +36,7 @@ func (s *Server) registerMetrics() {
 				"Number of the prompt's chunks that are cached on the best-matching engine, per lookup; 0 for a miss.",
 				func(*sample) histogram.Snapshot { return s.lookupChunks.Snapshot() }),
 		}))
+	s.Metrics.MustRegister(scrape.New(s.sampleServed, servedMetrics()))
 }
 
 // countHits adds the result of one lookup to the predicted hit rate.
@@ -57,7 +58,7 @@ func (s *Server) historyCounters() history.Counters {
 	stats := s.opts.Ingest.Stats()
 	return history.Counters{Events: s.opts.State.Stats().Operations,
 		Lookups: s.Counters.Seconds("/lookup", "/query"), Commits: stats.CommitSeconds,
-		P2PLookups: stats.P2PHits + stats.P2PMisses, P2PHits: stats.P2PHits}
+		P2PLookups: stats.P2PHits + stats.P2PMisses, P2PHits: stats.P2PHits, Engines: s.opts.Reports.LastMinute()}
 }
 
 // sample is the state of the controller plane at one scrape.

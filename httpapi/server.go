@@ -19,6 +19,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/ingest"
+	"github.com/kvctrl/kvctrl/ingest/reports"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/registry"
@@ -42,8 +43,7 @@ type Ingest interface {
 	Stats() ingest.Stats
 }
 
-// Options are a server's dependencies and limits. Node, State, Executor, Ingest and Finder
-// are required.
+// Options are a server's dependencies and limits. Node, State, Executor, Ingest, Reports and Finder are required.
 type Options struct {
 	// Options has the address (default "0.0.0.0:9000"), TLS, the limits and the logger. New sets the other fields.
 	rest.Options
@@ -52,6 +52,8 @@ type Options struct {
 	State    State
 	Executor Executor
 	Ingest   Ingest
+	// Reports has what the engines say about themselves.
+	Reports *reports.Collector
 	// Finder hashes the prompts of lookups.
 	Finder *promptkeys.Finder
 
@@ -132,6 +134,7 @@ func (o Options) Validate() error {
 	need(o.State != nil, "no State")
 	need(o.Executor != nil, "no Executor")
 	need(o.Ingest != nil, "no Ingest")
+	need(o.Reports != nil, "no Reports")
 	need(o.Finder != nil, "no Finder")
 	need(o.WorkerDeadline > 0, "worker deadline %v: want more than 0", o.WorkerDeadline)
 	if err := errors.Join(append(faults, o.base().Validate())...); err != nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -201,13 +202,16 @@ func (s *Server) keyStats(w http.ResponseWriter, r *http.Request) error {
 
 // Instances is the response of GET /instances.
 type Instances struct {
-	Instances []listedInstance `json:"instances"`
+	Instances []ListedInstance `json:"instances"`
 }
 
-type listedInstance struct {
+// ListedInstance is an engine in GET /instances.
+type ListedInstance struct {
 	Instance string         `json:"instance_id"`
 	Keys     int64          `json:"key_count"`
 	Workers  []listedWorker `json:"workers"`
+	// HitRate is nil if the engine does not report its tokens.
+	HitRate *hitrate.EngineFigures `json:"hit_rate,omitempty"`
 }
 
 type listedWorker struct {
@@ -259,9 +263,10 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
-	all := Instances{Instances: []listedInstance{}}
+	all := Instances{Instances: []ListedInstance{}}
 	for _, inst := range s.opts.State.Registry().Instances() {
-		row := listedInstance{Instance: inst.Instance, Keys: inst.Keys, Workers: []listedWorker{}}
+		row := ListedInstance{Instance: inst.Instance, Keys: inst.Keys, Workers: []listedWorker{},
+			HitRate: s.opts.Reports.Engine(inst.Instance)}
 		for _, worker := range inst.Workers {
 			row.Workers = append(row.Workers, listedWorkerOf(worker))
 		}

@@ -26,6 +26,7 @@ func (s *Server) deregister(w registry.WorkerRef, at registry.Micros, prio prior
 // only for engines with the plugin.
 func (s *Server) handleDeregistration(m *lmcache.DeRegisterMsg, at registry.Micros) error {
 	w := worker(m.InstanceID, m.WorkerID)
+	s.takeReport(w, m.Report)
 	known, ok := s.opts.State.Registry().Worker(w)
 	if ok && known.Plugin && (known.IP != m.IP || known.Port != m.Port) {
 		s.workerLogger(w).Info("ignored the deregistration of a previous process", "ip", m.IP, "port", m.Port)

@@ -3,6 +3,7 @@
 package history
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -35,6 +36,8 @@ type Counters struct {
 	P2PLookups, P2PHits uint64
 	// Fleet holds the current rates of the MP servers. Unlike the counters, it is recorded as it is.
 	Fleet hitrate.Rates
+	// Engines is like Fleet, for in-process engines. A plane sets only one of them.
+	Engines hitrate.EngineRates
 	// Storage is the current usage of the L2 pools, or nil if there are none.
 	Storage *Storage
 	// Marks are the drains and server starts that the state shows now. They may repeat those of earlier samples.
@@ -55,6 +58,8 @@ type Point struct {
 	P2PLookups, P2PHits float64
 	// Served, ServedL1 and Recomputed are the served hit rate, its L1 part and the recomputed share.
 	Served, ServedL1, Recomputed float64
+	// ServedVLLM is the part of Served that in-process engines had in vLLM's own cache.
+	ServedVLLM float64
 	// L2Used, L2Limit, L2Unlimited and L2Fullest are the values of Storage.
 	L2Used, L2Limit, L2Unlimited, L2Fullest float64
 }
@@ -87,7 +92,8 @@ func (r *Recorder) add(now time.Time, c Counters) {
 	p := Point{At: now.Truncate(time.Millisecond), Events: nan, Lookups: nan, LookupMs: nan, CommitMs: nan,
 		PromptTokens: nan, FoundTokens: nan, P2PLookups: nan, P2PHits: nan,
 		L2Used: nan, L2Limit: nan, L2Unlimited: nan, L2Fullest: nan,
-		Served: orNaN(c.Fleet.Served), ServedL1: orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
+		Served: orNaN(cmp.Or(c.Fleet.Served, c.Engines.Served)), ServedVLLM: orNaN(c.Engines.VLLM),
+		ServedL1: orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
 	if s := c.Storage; s != nil {
 		p.L2Unlimited = float64(s.Unlimited)
 		p.L2Fullest = orNaN(s.Fullest)

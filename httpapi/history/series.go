@@ -42,6 +42,7 @@ type Series struct {
 	P2PHits     []Value `json:"p2p_hits_per_second"`
 	Served      []Value `json:"served_hit_rate"`
 	ServedL1    []Value `json:"served_l1_hit_rate"`
+	ServedVLLM  []Value `json:"served_vllm_hit_rate"`
 	Recomputed  []Value `json:"recomputed_share"`
 	L2Used      []Value `json:"l2_used_bytes"`
 	L2Limit     []Value `json:"l2_limit_bytes"`
@@ -69,7 +70,8 @@ var columns = []struct {
 	{func(s *Series) *[]Value { return &s.Found }, func(p Point) float64 { return p.FoundTokens }, sum},
 	{func(s *Series) *[]Value { return &s.P2PLookups }, func(p Point) float64 { return p.P2PLookups }, sum},
 	{func(s *Series) *[]Value { return &s.P2PHits }, func(p Point) float64 { return p.P2PHits }, sum},
-	// Every replica has a copy of the leader's hit rates.
+	// Every replica has the hit rates of the whole fleet.
+	{func(s *Series) *[]Value { return &s.ServedVLLM }, func(p Point) float64 { return p.ServedVLLM }, median},
 	{func(s *Series) *[]Value { return &s.Served }, func(p Point) float64 { return p.Served }, median},
 	{func(s *Series) *[]Value { return &s.ServedL1 }, func(p Point) float64 { return p.ServedL1 }, median},
 	{func(s *Series) *[]Value { return &s.Recomputed }, func(p Point) float64 { return p.Recomputed }, median},

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"net/http"
+	"slices"
 	"strconv"
 	"time"
 
@@ -34,6 +35,10 @@ type Status struct {
 	Routing *Routing `json:"routing,omitempty"`
 	// HitRate is nil until the leader has scraped the MP servers.
 	HitRate *hitrate.Report `json:"hit_rate,omitempty"`
+	// EngineHitRate is nil without in-process engines.
+	EngineHitRate *hitrate.EngineReport `json:"engine_hit_rate,omitempty"`
+	// DefaultHost is Planes.DefaultHost.
+	DefaultHost string `json:"default_host,omitempty"`
 }
 
 // PrefixStore describes the token IDs and parents that one replica has for the chunks of MP servers.
@@ -83,6 +88,9 @@ const (
 
 // Planes connects the servers of one process, so that the status of each server covers all planes.
 type Planes struct {
+	// DefaultHost is the only address that the replica listens on, if that results from the default of --host.
+	DefaultHost string
+
 	reporters    []planeReporter
 	checks       []func() []problem.Finding
 	leaderChecks []func() []problem.Finding
@@ -170,13 +178,15 @@ func (s *Server) StatusAndFindings(ctx context.Context) (Status, []problem.Findi
 func (s *Server) statusAndProblems(ctx context.Context) (Status, *Problems) {
 	st, ofCluster := s.checkCluster()
 	ofFleet := s.checkFleet(ctx, &st)
-	return st, &Problems{findings: append(ofCluster, ofFleet...)}
+	findings := slices.Concat(ofCluster, ofFleet)
+	s.opts.Planes.addHostAdvice(findings)
+	return st, &Problems{findings: findings}
 }
 
 // checkCluster returns the status of the cluster without the planes, and its problems.
 func (s *Server) checkCluster() (Status, []problem.Finding) {
 	clusterStatus, me := s.Status()
-	st := Status{Status: clusterStatus, Whoami: me, Plane: s.plane}
+	st := Status{Status: clusterStatus, Whoami: me, Plane: s.plane, DefaultHost: s.opts.Planes.DefaultHost}
 	var problems Problems
 	s.addClusterProblems(&st, &problems)
 	return st, s.opts.Planes.watch.cluster.Lasting(problems.findings, time.Now())

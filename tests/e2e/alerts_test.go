@@ -53,9 +53,12 @@ func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 	simulateBeside(t, "--coordinator", coordinator.URL(""), "--instances", "1", "--rate", "2")
 	awaitHitRate(t, coordinator, "sim", 1)
 	reportPool(t, coordinator, 1)
+	controller := Start(t, Options{Args: []string{"--kv-events-map", podMap}})
+	simulateOverfullEngines(t, controller)
+	awaitEngineHitRate(t, controller)
 	// The patterns are those of the metrics that deploy/prometheus.yml keeps of each port.
 	ports := map[*Replica]*regexp.Regexp{
-		Start(t, Options{Args: []string{"--kv-events-map", podMap}}): regexp.MustCompile(`.`),
+		controller:  regexp.MustCompile(`.`),
 		coordinator: coordinatorKeepPattern(t, root),
 	}
 	lines := pluginSeries(t, root)

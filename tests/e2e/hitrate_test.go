@@ -4,9 +4,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 )
 
@@ -75,4 +77,40 @@ func TestHitRate_PredictionLeavesOutOperators(t *testing.T) {
 			t.Errorf("got no %q in /metrics, want only the router's lookup to count", want)
 		}
 	}
+}
+
+// simulateOverfullEngines starts two engines with two ranks each, whose conversations exceed their caches.
+func simulateOverfullEngines(t *testing.T, r *Replica) {
+	t.Helper()
+	simulateBeside(t, "--pull", r.PullAddr(), "--reply", r.ReplyAddr(), "--plugin", "--instances", "2", "--ranks", "2",
+		"--capacity", "100")
+}
+
+// awaitEngineHitRate waits until a replica knows that both engines have hit, and have lost tokens to evictions.
+func awaitEngineHitRate(t *testing.T, r *Replica) {
+	t.Helper()
+	Eventually(t, formTimeout, "the hit rates of the engines", func() error {
+		var fleet httpapi.Instances
+		err := json.Unmarshal([]byte(text(t, r, "/instances")), &fleet)
+		if err == nil && (len(fleet.Instances) != 2 || slices.ContainsFunc(fleet.Instances,
+			func(e httpapi.ListedInstance) bool {
+				return e.HitRate == nil || e.HitRate.Total.LMCache == 0 || e.HitRate.Total.Evicted == 0
+			})) {
+			return fmt.Errorf("got %+v", fleet)
+		}
+		return err
+	})
+}
+
+// The engines' heartbeats go to one follower. The other one reports their rates, even after it has restarted.
+func TestHitRate_OfEnginesIsOnEveryReplica(t *testing.T) {
+	t.Parallel()
+	c := StartCluster(t, 3, ClusterOptions{})
+	_, followers := c.Roles()
+	simulateOverfullEngines(t, followers[0])
+	awaitEngineHitRate(t, followers[1])
+	followers[1].Restart()
+	awaitEngineHitRate(t, followers[1])
+	awaitCLI(t, followers[1].URL(""), 0,
+		[]string{"Served hit rate (last 5 min): ", "lost to evictions", "EVICTION AGE\nsim-"}, "status", "--verbose")
 }

@@ -144,20 +144,40 @@ func (x *explainer) evictedProfile() int {
 	return slices.IndexFunc(x.Profiles, func(p promptkeys.Finding) bool { return p.Evicted })
 }
 
+const evictionAdvice = "No action needed after a clear. Otherwise, enlarge the engine's cache (max_local_cpu_size, a " +
+	"disk or remote backend), or route such prompts to the same engine so that they stay in use. On an engine with " +
+	"the plugin, kvctrld pin protects a prompt until its --ttl ends or you unpin it."
+
+// describeEvictionAge returns a clause that says how soon the engines evict, or "" if that is unknown.
+func (x *explainer) describeEvictionAge() string {
+	age := x.reports.Fleet(nil).EvictionAge
+	if age == nil {
+		return ""
+	}
+	return "; the engines evict a chunk " + replica.Ago(time.Duration(*age*float64(time.Second))) +
+		" after its last use"
+}
+
+// checkUnseen detects engines that could hold the prompt without a lookup finding it.
+func (x *explainer) checkUnseen() {
+	var unseen replica.Problems
+	ReportUnseen(x.reports, x.finder, x.engines, x.now, unseen.AddFinding)
+	for _, p := range unseen.List() {
+		x.Reasons = append(x.Reasons, p.Reason)
+	}
+}
+
 // checkEvicted detects that the prompt was stored and has been evicted since.
 func (x *explainer) checkEvicted() bool {
 	i := x.evictedProfile()
 	if i < 0 {
 		return false
 	}
-	x.Reasons.Add("all_evicted", "No action needed after a clear. Otherwise, enlarge the engine's cache "+
-		"(max_local_cpu_size, a disk or remote backend), or route such prompts to the same engine so that they stay "+
-		"in use. On an engine with the plugin, kvctrld pin protects a prompt until its --ttl ends or you unpin it. "+
-		"Without the plugin, a pin lasts until the engine restarts, or for five minutes up to LMCache 0.5.6. "+
-		"If requests have tags (lmcache.tag.*), an engine without the plugin may still hold a copy with other tags, "+
-		"because its events do not tell the copies apart.",
-		"the prompt's first chunk was stored (under %s), but its last holder has evicted it",
-		describeProfile(&x.Profiles[i]))
+	x.Reasons.Add("all_evicted", evictionAdvice+" Without the plugin, a pin lasts until the engine restarts, or for "+
+		"five minutes up to LMCache 0.5.6. If requests have tags (lmcache.tag.*), an engine without the plugin may "+
+		"still hold a copy with other tags, because its events do not tell the copies apart.",
+		"the prompt's first chunk was stored (under %s), but its last holder has evicted it%s",
+		describeProfile(&x.Profiles[i]), x.describeEvictionAge())
 	return true
 }
 

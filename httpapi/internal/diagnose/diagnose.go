@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/ingest/reports"
 	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
@@ -31,10 +32,10 @@ const maxHolders = 256
 //
 // Cost: a few milliseconds (BenchmarkDiagnose). Each profile with a hit adds the time to hash the prompt and to query
 // each chunk.
-func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, staleness time.Duration,
-	now time.Time) Diagnosis {
+func Explain(f *promptkeys.Finder, reg *registry.Registry, collector *reports.Collector, p promptkeys.Prompt,
+	staleness time.Duration, now time.Time) Diagnosis {
 	x := explainer{finder: f, reg: reg, prompt: p, instance: p.Instance, staleness: staleness, now: now,
-		departed: reg.Departed()}
+		reports: collector, departed: reg.Departed()}
 	x.engines = slices.DeleteFunc(reg.Instances(), func(i registry.InstanceInfo) bool {
 		return p.Instance != "" && i.Instance != p.Instance
 	})
@@ -68,11 +69,21 @@ func BlameClosedPorts(d *Diagnosis) {
 	}
 }
 
+// MentionDefaultHost extends the advice about missing engines, on a replica that listens only on its default address.
+func MentionDefaultHost(d *Diagnosis, host string) {
+	for i := range d.Reasons {
+		if r := &d.Reasons[i]; r.Code == "no_workers" || r.Code == "unknown_instance" {
+			r.Advice += " " + replica.DefaultHostAdvice(host) + "."
+		}
+	}
+}
+
 // explainer builds a Diagnosis. It adds at least one reason, and adds the most likely reason first.
 type explainer struct {
 	Diagnosis
 	finder    *promptkeys.Finder
 	reg       *registry.Registry
+	reports   *reports.Collector
 	prompt    promptkeys.Prompt
 	instance  string // the requested instance; "" for all instances
 	staleness time.Duration
@@ -106,8 +117,15 @@ func (x *explainer) explainHit() bool {
 	}
 	unusable := x.unusableHolders()
 	advice := "No action needed: a lookup finds the prompt."
-	if len(unusable) > 0 {
+	isPartial := hit.Chunks < profile.FullChunks
+	switch {
+	case len(unusable) > 0:
 		advice = "An engine that holds the prompt cannot serve it; see the next reason."
+	case isPartial:
+		advice = "A lookup finds only that part."
+	}
+	if isPartial {
+		x.explainMissingChunk(profile, hit)
 	}
 	x.Reasons.Add("hit", advice,
 		"instance %q holds the first %d of %d tokens in %s, found by %s",
@@ -116,19 +134,16 @@ func (x *explainer) explainHit() bool {
 	x.checkIgnoredScope(profile)
 	switch {
 	case hit.Tokens == x.Tokens:
-	case hit.Chunks >= profile.FullChunks:
+	case !isPartial:
 		x.Reasons.Add("tail_missing", "No action needed: since LMCache 0.3.11, engines store only complete chunks.",
 			"the cache lacks only the last %s, fewer than the chunk size of %d",
 			plural.Count(x.Tokens-hit.Tokens, "token"), profile.ChunkSize)
 	default:
-		x.Reasons.Add("prefix_only", "No action needed if prompts differ from that point on. "+
-			"Otherwise see any reasons below, and check that the engine's cache is large enough.",
-			"instance %q does not hold chunk %d of %d (tokens %d to %d): not stored yet, or evicted",
-			hit.Instance, hit.Chunks+1, profile.FullChunks, hit.Tokens, min(hit.Tokens+profile.ChunkSize, x.Tokens)-1)
 		x.checkIncompleteRanks()
 		x.checkProfileMismatch(hit.Tokens)
+		x.checkUnseen()
 	}
-	if hit.Lossy || hit.Chunks < profile.FullChunks {
+	if hit.Lossy || isPartial {
 		x.checkIncompleteIndex(hit.Instance)
 	}
 	var hitting []string
@@ -145,6 +160,21 @@ func (x *explainer) explainHit() bool {
 			len(hitting), replica.List(hitting))
 	}
 	return true
+}
+
+// explainMissingChunk adds the reason for the first chunk that follows the longest hit.
+func (x *explainer) explainMissingChunk(profile *promptkeys.Finding, hit promptkeys.Instance) {
+	chunk := fmt.Sprintf("chunk %d of %d (tokens %d to %d)",
+		hit.Chunks+1, profile.FullChunks, hit.Tokens, hit.Tokens+profile.ChunkSize-1)
+	if hit.NextEvicted {
+		x.Reasons.Add("rest_evicted", evictionAdvice,
+			"%s was stored, but its last holder has evicted it%s", chunk, x.describeEvictionAge())
+		return
+	}
+	x.Reasons.Add("prefix_only", "No action needed if prompts differ from that point on, as with a new turn of a "+
+		"chat. Otherwise, see the reasons below.",
+		"instance %q does not hold %s, and no eviction of it is on record: it was never stored there, was lost in "+
+			"a restart, or was evicted too long ago to be tracked", hit.Instance, chunk)
 }
 
 // explainMiss adds the reasons for a miss: first the certain causes, then the likely causes from the workers' state,
@@ -168,6 +198,7 @@ func (x *explainer) explainMiss() {
 	certain = x.checkEvicted() || certain
 	certain = x.checkMissingFirstChunk() || certain
 	certain = x.checkOtherScope() || certain
+	x.checkUnseen()
 	x.checkRemovedWorkers()
 	x.checkIncompleteIndex("")
 	switch {

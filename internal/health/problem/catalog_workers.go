@@ -35,6 +35,25 @@ var (
 		Cause:  "An engine is running, but its registration and earlier chunks are lost",
 		Remedy: "restart the engine; set lmcache_worker_heartbeat_time so that it registers again automatically",
 	})
+	EventsMissing = Workers.define(Type{
+		Code: "events_missing", Severity: Urgent,
+		NoticeIf: "only its last events before it became idle are missing",
+		Cause:    "An engine's heartbeats arrive, but its cache events have not for a minute",
+		Remedy: "check that its controller_pull_url leads to the replicas' port for cache events, 8300 by default, " +
+			"and that firewalls and the load balancer pass that port",
+	})
+	KeysUnknown = Workers.define(Type{
+		Code: "keys_unknown", Severity: Urgent,
+		Cause: "An engine has a [hash profile](../engines.md#hash-profiles) or a chunk size that lookups do not try",
+		Remedy: "restart it with PYTHONHASHSEED=0 and the same pre_caching_hash_algorithm as the other engines, or " +
+			"add its seed to the replicas' --hash-seeds",
+	})
+	HitRateDropped = Workers.define(Type{
+		Code: "hit_rate_dropped", Severity: Notice,
+		Cause: "The [served hit rate](../monitoring.md#cache-hit-rate) is at least 10 points lower than it was " +
+			"within the last hour",
+		Remedy: "depends on the likely reason, which the status names: evictions, clears, restarts or new prompts",
+	})
 	SameInstanceID = Workers.define(Type{
 		Code: "same_instance_id", Severity: Urgent,
 		Cause:  "Two engines share an instance ID and overwrite each other's entries",

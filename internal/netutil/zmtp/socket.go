@@ -136,6 +136,9 @@ func (s *Socket) Responds(peer string) bool {
 	return c != nil && c.established && len(c.ping) > 0 && c.silence.Load() <= 1
 }
 
+// Peers returns the number of connections that have completed their handshake.
+func (s *Socket) Peers() int { return len(s.connections(func(c *conn) bool { return c.established })) }
+
 // Stop closes the listener, and reads only the data that has already arrived. The caller must keep consuming messages,
 // or call Close. A Pull socket disconnects its peers, so that their further messages stay queued at the peers. A Router
 // can still send responses until Close.

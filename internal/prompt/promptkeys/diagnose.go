@@ -45,6 +45,8 @@ type Instance struct {
 	Chunks   int    `json:"-"`
 
 	Compressed bool `json:"compressed,omitempty"`
+	// NextEvicted is true if the last holder of the chunk after the prefix has evicted it; see registry.WasEvicted.
+	NextEvicted bool `json:"-"`
 }
 
 // Holder is a location of a worker that holds some of the prompt's chunks.
@@ -78,8 +80,8 @@ func newDiagnosticCandidates(profiles []lmcache.Profile, sizes []int, candidates
 // candidates in use (most recent hit first), then the unused candidates, then the diagnostic candidates that hit.
 // Diagnose does not change the state of the Finder.
 //
-// Cost: about 0.5 ms to hash the first chunk with every profile at every common chunk size, plus one hash per cached
-// chunk.
+// Cost: about 0.5 ms to hash the first chunk with every profile at every common chunk size, plus one hash of the
+// prompt for each candidate that hits.
 func (f *Finder) Diagnose(reg *registry.Registry, p Prompt) []Finding {
 	var findings []Finding
 	add := func(c *candidate, tried, inUse bool) {
@@ -113,20 +115,29 @@ func (c *candidate) diagnose(reg *registry.Registry, p Prompt, finding *Finding)
 		return
 	}
 	firstKey, hits := c.search(reg, p, new([]registry.Key))
-	isEvicted := reg.WasEvicted(firstKey) && !reg.Held(firstKey)
+	isEvicted := wasEvicted(reg, firstKey)
 	isSecondForm := len(finding.Instances) > 0
+	var keys Keys
+	if len(hits) > 0 {
+		keys = c.keysOf(p.Tokens)
+	}
 	for _, h := range hits {
 		finding.HitChunks = max(finding.HitChunks, h.Chunks)
 		tokens := min(h.Chunks*c.size, len(p.Tokens))
 		finding.Instances = append(finding.Instances, Instance{
 			Instance: h.Instance, Location: h.Location, Tokens: tokens,
 			Suspect: h.Suspect, Lossy: h.Lossy, Chunks: h.Chunks, Compressed: h.Compressed,
+			NextEvicted: h.Chunks < len(keys.keys) && wasEvicted(reg, keys.keys[h.Chunks]),
 		})
 	}
 	finding.Evicted = finding.HitChunks == 0 && (finding.Evicted || isEvicted)
 	if isSecondForm {
 		finding.Instances = mergeInstances(finding.Instances)
 	}
+}
+
+func wasEvicted(reg *registry.Registry, key registry.Key) bool {
+	return reg.WasEvicted(key) && !reg.Held(key)
 }
 
 // holders returns the worker locations that hold any of the prompt's chunks under this candidate, including chunks

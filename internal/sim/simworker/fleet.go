@@ -223,7 +223,7 @@ func (f *Fleet) Step() Step {
 	step := f.work.Next()
 	keys := f.Worker(step.Instance, 0).Chunks(step.Tokens)
 	for r := range f.o.Ranks {
-		f.Worker(step.Instance, r).StoreKeys(LocalCPU, keys)
+		f.Worker(step.Instance, r).serve(len(step.Tokens), keys)
 	}
 	return step
 }

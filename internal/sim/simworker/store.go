@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 )
@@ -20,6 +21,7 @@ type store struct {
 
 	mu        sync.Mutex
 	locations map[string]*lruCache
+	evictions evictionLog
 }
 
 // lruCache holds the chunks of one location.
@@ -31,6 +33,7 @@ type lruCache struct {
 type chunk struct {
 	key  lmcache.Key
 	pins pinSet
+	used time.Time
 }
 
 func newStore(capacity int, keep []lmcache.Key, emit func(string, lmcache.OpKind, lmcache.Key)) *store {
@@ -60,17 +63,18 @@ func (s *store) put(location string, keys []lmcache.Key) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	cache := s.cacheOf(location)
-	n := 0
+	n, now := 0, time.Now()
 	for _, k := range keys {
 		if e := cache.chunks[k]; e != nil {
 			cache.used.MoveToFront(e)
+			e.Value.(*chunk).used = now
 			n++
 			continue
 		}
 		if s.capacity > 0 && len(cache.chunks) >= s.capacity && !s.evictOne(location, cache) {
 			break
 		}
-		cache.chunks[k] = cache.used.PushFront(&chunk{key: k})
+		cache.chunks[k] = cache.used.PushFront(&chunk{key: k, used: now})
 		s.emit(location, lmcache.Admit, k)
 		n++
 	}
@@ -82,6 +86,7 @@ func (s *store) evictOne(location string, cache *lruCache) bool {
 	for e := cache.used.Back(); e != nil; e = e.Prev() {
 		if c := e.Value.(*chunk); !c.pins.isActive() && !s.keep[c.key] {
 			s.drop(location, cache, e)
+			s.evictions.add(c, s.capacity)
 			return true
 		}
 	}
@@ -117,7 +122,7 @@ func (s *store) replace(location string, keys []lmcache.Key) {
 		if e := cache.chunks[k]; e != nil {
 			pins := e.Value.(*chunk).pins
 			s.drop(location, cache, e)
-			cache.chunks[k] = cache.used.PushFront(&chunk{key: k, pins: pins})
+			cache.chunks[k] = cache.used.PushFront(&chunk{key: k, pins: pins, used: time.Now()})
 			s.emit(location, lmcache.Admit, k)
 		}
 	}

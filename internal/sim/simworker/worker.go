@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
@@ -30,8 +31,9 @@ const maxCommand = 64 << 20
 //
 // Concurrency: any goroutine may call any method after Start has returned.
 type Worker struct {
-	opts  Options
-	store *store
+	opts    Options
+	started time.Time
+	store   *store
 	// partialChunks has the lengths of the prompts in Options.Keep that are shorter than a chunk.
 	partialChunks map[lmcache.Key]int
 	send          *sender
@@ -63,6 +65,7 @@ type Worker struct {
 	outdated     bool
 	heartbeatURL string
 	stats        Stats
+	usage        pluginwire.Usage
 }
 
 // Stats are the statistics of a Worker.
@@ -88,7 +91,7 @@ func New(o Options) (*Worker, error) {
 		return nil, err
 	}
 	w := &Worker{opts: o, hasher: hasher, rng: rand.New(rand.NewPCG(o.Seed, uint64(o.Rank))),
-		scripts: maps.Clone(o.Script)}
+		scripts: maps.Clone(o.Script), started: time.Now()}
 	return w, nil
 }
 
@@ -208,7 +211,7 @@ func (w *Worker) sendHeartbeats(ctx context.Context) error {
 		}
 		syncsBefore := w.Stats().Syncs
 		m, err := client.call(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
-			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL, Plugin: w.opts.Plugin})
+			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL, Plugin: w.opts.Plugin, Report: w.report()})
 		if err != nil {
 			if ctx.Err() == nil {
 				w.opts.Logger.Warn("heartbeat request failed", "worker", w.String(), "error", err)
@@ -296,7 +299,7 @@ func (w *Worker) Chunks(tokens []int64) []lmcache.Key {
 // returns how many of its tokens are there afterwards; a frozen worker stores none.
 func (w *Worker) Store(tokens []int64) int64 {
 	keys := w.Chunks(tokens)
-	return w.tokens(keys[:w.StoreKeys(LocalCPU, keys)])
+	return w.tokens(keys[:w.serve(len(tokens), keys)])
 }
 
 // StoreKeys is like Store, for given keys and any location. It returns how many of the keys
@@ -335,7 +338,7 @@ func (w *Worker) Lookup(ctx context.Context, keys []lmcache.Key) (lmcache.P2PLay
 // Deregister queues a deregistration.
 func (w *Worker) Deregister() {
 	w.send.message(&lmcache.DeRegisterMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, IP: w.opts.IP,
-		Port: int64(w.port)})
+		Port: int64(w.port), Report: w.report()})
 }
 
 // Flush waits until everything queued has been passed to the socket, for at most limit, and

@@ -83,6 +83,9 @@ func newProcess(c Config, discover func(context.Context, string) (cluster.Identi
 		peers:  map[string]http.Handler{},
 		panics: panics.NewGuard(),
 	}
+	if c.HostIsPeerHost {
+		p.planes.DefaultHost = c.Host
+	}
 	p.metrics = []prometheus.Collector{newBuildInfoMetric(c.Version, c.Commit), p.panics.Metrics()}
 	p.directory.Level = func() int { return p.state.Registry().Level() }
 	p.directory.OnLeftOut = unindexedChunkLogger(log)

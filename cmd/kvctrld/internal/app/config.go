@@ -21,6 +21,8 @@ type Config struct {
 	PullPorts     []int // empty if the replica opens no ZeroMQ port
 	ReplyPort     int
 	HeartbeatPort int // 0 for none
+	// HostIsPeerHost is true if Host has defaulted to the host of PeerAddr, for lack of authentication.
+	HostIsPeerHost bool
 
 	HealthCheckInterval time.Duration // workers never expire if <= 0
 	WorkerTimeout       time.Duration

@@ -30,6 +30,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/routehealth"
 	"github.com/kvctrl/kvctrl/ingest"
+	"github.com/kvctrl/kvctrl/ingest/reports"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"github.com/kvctrl/kvctrl/internal/routers"
@@ -263,7 +264,13 @@ func (p *process) addController() error {
 			return Error{err}
 		}
 	}
-	workers := ingest.New(options)
+	var workers *ingest.Server
+	collector := reports.New(reports.Options{
+		Members: p.node, Registry: p.state.Registry, IsCurrent: func() bool { return p.node.Ready() == nil },
+		EventConnections: func() int { return workers.EventConnections() },
+	})
+	options.OnReport = collector.Receive
+	workers = ingest.New(options)
 	p.closers = append(p.closers, func() { workers.Close() })
 	restOptions := p.restOptions()
 	restOptions.Addr = net.JoinHostPort(p.Host, strconv.Itoa(p.Port))
@@ -278,6 +285,7 @@ func (p *process) addController() error {
 		Executor: exec,
 		Pins:     exec.Pins,
 		Ingest:   workers,
+		Reports:  collector,
 		Forget:   workers.Forget,
 		Finder:   p.prompts,
 		Query:    p.query,
@@ -315,6 +323,8 @@ func (p *process) addController() error {
 	p.rest = append(p.rest, server.Server)
 	p.peers["/rest/"] = server.PeerHandler()
 	p.peers["/ingest/"] = workers.PeerHandler()
+	p.peers[reports.PeerPrefix] = collector.PeerHandler()
+	p.supervise("engine reports", collector.Serve)
 	p.tasks = append(p.tasks, exec.LeaderTasks()...)
 	p.tasks = append(p.tasks,
 		ingest.LivenessTask(ingest.LivenessOptions{

@@ -6,12 +6,14 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
 // This file has the operations that the workers of an in-process engine execute: compress and decompress, and the
@@ -135,7 +137,8 @@ func (c *clientCommand) explainNoEffect(tokens []int64, body map[string]any) str
 	if err != nil || len(diagnosis.Reasons) == 0 {
 		return "the instance has no chunk of the prompt; run kvctrld diagnose with the same prompt for the cause"
 	}
-	switch reason := diagnosis.Reasons[0]; {
+	hit := slices.IndexFunc(diagnosis.Reasons, func(r problem.Reason) bool { return r.Code == "hit" })
+	switch reason := diagnosis.Reasons[max(hit, 0)]; {
 	case reason.Code == "hit":
 		return reason.Detail + ". Name that backend as INSTANCE/LOCATION, or see the engine's log."
 	case strings.HasPrefix(reason.Advice, "No action needed"): // That advice is meant for a lookup.

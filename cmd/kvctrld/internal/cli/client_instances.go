@@ -131,10 +131,12 @@ func formatPlugin(hasPlugin bool, protocol int64, isOutdated bool) string {
 	return "yes"
 }
 
-// printClosedEnginePorts prints a line if the fleet has no engines, and none can connect to the preferred replica.
+// printClosedEnginePorts prints a line if the fleet has no engines, and the preferred replica's settings may be why.
 func (c *clientCommand) printClosedEnginePorts(w io.Writer) {
 	if status := c.preferredReplica().Status; status.EnginePortsClosed && status.Workers == 0 {
 		row(w, enginePortsClosed)
+	} else if status.DefaultHost != "" && status.Workers == 0 && status.Servers == 0 {
+		row(w, replica.DefaultHostAdvice(status.DefaultHost))
 	}
 }
 

@@ -32,7 +32,8 @@ func newStatus() *clientCommand {
 		"there is any problem, or if a replica is unreachable, which becomes a problem only after 30 s."
 	c.Flags().BoolVar(&strict, "strict", false, "exit with code 1 if there is any problem; notices do not count")
 	c.Flags().BoolVarP(&verbose, "verbose", "v", false,
-		"also show Raft indexes, format levels, hit rates by model, routing, the prefix store and hash profiles")
+		"also show Raft indexes, format levels, hit rates by engine and model, routing, the prefix store and hash "+
+			"profiles")
 	return c.withWatchFlag()
 }
 
@@ -64,6 +65,9 @@ func (c *clientCommand) showStatus(strict, verbose bool) error {
 	}
 	err = printResponse(c, status.raw, status.err, func(w io.Writer, _ any) {
 		printStatus(w, status.Status, outage, verbose)
+		if verbose {
+			c.printEngineHitRates(w, status.Status)
+		}
 		printRunningJobs(w, jobs, jobsErr, verbose)
 		if verbose {
 			printStatusDetails(w, status.Status)
@@ -168,6 +172,7 @@ func printStatus(w io.Writer, status replica.Status, outage string, verbose bool
 	}
 	printFleet(w, status)
 	printHitRate(w, status, verbose)
+	printEngineHitRate(w, status)
 }
 
 // showsEngines reports whether the status covers in-process engines: if there are any, or if the replica serves nothing
@@ -209,6 +214,9 @@ func printFleet(w io.Writer, status replica.Status) {
 	if status.EnginePortsClosed {
 		row(w, "    "+enginePortsClosed)
 	}
+	if status.DefaultHost != "" {
+		row(w, "    "+replica.DefaultHostAdvice(status.DefaultHost))
+	}
 }
 
 const enginePortsClosed = "the ports for in-process engines are closed; to open them, set in-process=true and " +
@@ -229,6 +237,8 @@ func printProblems(w io.Writer, problemsAndNotices []problem.Problem, outage str
 		row(w, "No problem yet: "+outage+", which is normal during a start or a restart")
 	case hasNotice(problem.PluginMissing):
 		row(w, "No problems, but engines without the plugin can give wrong answers")
+	case hasNotice(problem.HitRateDropped):
+		row(w, "No problems, but the hit rate has dropped")
 	default:
 		row(w, "All is well")
 	}

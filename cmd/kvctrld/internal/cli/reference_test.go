@@ -19,6 +19,9 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
@@ -37,7 +40,9 @@ func TestReference(t *testing.T) {
 func TestReference_Metrics(t *testing.T) {
 	t.Parallel()
 	engines, servers := startRealReplica(t)
-	controller := parseMetrics(httpGet(t, engines+"/metrics"))
+	startEvictingEngine(t, engines)
+	pollUntilContains(t, engines+"/metrics", "kvctrl_served_engine_eviction_age_seconds")
+	controller := parseMetrics(httpGet(t, engines+"/metrics")) // By now, a request has been counted too.
 	coordinator := parseMetrics(pollUntilContains(t, servers+"/metrics", "kvctrl_coordinator_served_hit_tokens_total"))
 	checkReferencePage(t, "reference/metrics.md", metricsPage(controller, coordinator))
 	checkReferencePage(t, "mp/reference/metrics.md",
@@ -135,6 +140,21 @@ func startRealReplica(t *testing.T) (engines, servers string) {
 	pollUntilContains(t, servers+"/metrics", "kvctrl_disk_free_bytes") // This metric is the last to appear.
 	registerMPServer(t, servers)
 	return engines, servers
+}
+
+// startEvictingEngine adds an engine to the replica of startRealReplica, so that the metrics of engines appear.
+func startEvictingEngine(t *testing.T, replicaURL string) {
+	t.Helper()
+	port, err := strconv.Atoi(strings.TrimPrefix(replicaURL, "http://127.0.0.1:"))
+	testutil.Must(t, err)
+	engine, err := simworker.New(simworker.Options{
+		Instance: "a", Pull: fmt.Sprint("127.0.0.1:", port+3), Reply: fmt.Sprint("127.0.0.1:", port+4),
+		Plugin: pluginwire.Current, HeartbeatInterval: 100 * time.Millisecond, Capacity: 1,
+	})
+	testutil.Must(t, err)
+	testutil.Must(t, engine.Start(t.Context()))
+	t.Cleanup(func() { engine.Kill() })
+	engine.Store(make([]int64, 2*lmcache.DefaultChunkSize))
 }
 
 // agentMetrics runs an agent in the test process, and returns its metrics.

@@ -29,7 +29,6 @@ type Config struct {
 
 	InProcess        bool // false if the replica opens no ports for in-process workers
 	TrustPeerNetwork bool // true if the operator vouches that only replicas can reach the Raft port
-	HostIsPeerHost   bool // true if Host has defaulted to the host of PeerAddr, for lack of authentication
 }
 
 // settingsTable returns all settings of kvctrld serve and kvctrld coordinator, and sets c to their defaults. The caller

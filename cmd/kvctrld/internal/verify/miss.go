@@ -16,8 +16,8 @@ var (
 		"other_chunk_size", "other_model", "other_tags", "ranks_incomplete", "ranks_missing", "layers_missing"}
 	// These name an engine, which is the right one only if the diagnosis was limited to it.
 	engineFaults = []string{"worker_suspect", "worker_unregistered", "same_instance_id", "cache_not_started",
-		"unrepaired", "sync_overdue"}
-	evictions = []string{"all_evicted", "first_chunk_missing", "prefix_only", "hole", "held_partly"}
+		"unrepaired", "sync_overdue", "events_missing", "keys_unknown"}
+	evictions = []string{"all_evicted", "rest_evicted", "first_chunk_missing", "prefix_only", "hole", "held_partly"}
 )
 
 const (

@@ -1,0 +1,38 @@
+package diagnose
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/ingest/reports"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
+)
+
+// DescribeDrop returns the notice of a drop in the served hit rate. fleet has the current figures.
+func DescribeDrop(drop reports.Drop, fleet hitrate.EngineFigures) problem.Finding {
+	engines := replica.List(drop.Engines)
+	var cause, advice string
+	switch drop.Cause {
+	case reports.Evictions:
+		cause = "evictions: engines compute chunks again that they had evicted (" + engines + ")"
+		if age := fleet.EvictionAge; age != nil {
+			cause += fmt.Sprintf(". A chunk is evicted %s after its last use",
+				replica.Ago(time.Duration(*age*float64(time.Second))))
+		}
+		advice = "more room would help: raise max_local_cpu_size, add a disk or a remote store, or add engines"
+	case reports.Clears:
+		cause = "clears: engines compute chunks again that a command or a reset had removed (" + engines + ")"
+		advice = "no action needed if that was intended; kvctrld events lists the commands"
+	case reports.Restarts:
+		cause = "restarts: engines have started with empty caches, or stopped (" + engines + ")"
+		advice = "no action needed if that was intended: the rate recovers as the caches fill"
+	case reports.NewPrompts:
+		cause = "new prompts: the engines have never held what they compute"
+		advice = "more room would not help. If prompts should repeat, check that their beginning has not changed, " +
+			"and that the router sends a conversation to the same engine"
+	}
+	return problem.HitRateDropped.Newf("the served hit rate has fallen from %.1f%% to %.1f%% in %s, probably "+
+		"because of %s", 100*drop.From, 100*drop.To, replica.Ago(drop.Ago), cause).WithAdvice(advice)
+}

@@ -1,0 +1,86 @@
+package pluginwire
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+)
+
+// MaxReportBytes is about ten times the size of a report from an engine with a disk.
+const MaxReportBytes = 4 << 10
+
+// Report is what a worker says about itself in each heartbeat, and in its deregistration. Its counts are totals since
+// the start of the process, so a later report makes up for a lost one.
+type Report struct {
+	// Run identifies the worker's process. UptimeMs orders the reports of a run.
+	Run      uint64 `json:"run"`
+	UptimeMs int64  `json:"uptime_ms"`
+	// Events has the sequence number of each location's next cache event.
+	Events map[string]int64 `json:"events,omitempty"`
+	// ProbeKey is the key of the chunk with the tokens from 0 to ChunkSize-1. ChunkSize is 0 if the engine does not
+	// divide prompts into chunks of one size, as with CacheBlend.
+	ChunkSize int    `json:"chunk_size,omitempty"`
+	ProbeKey  uint64 `json:"probe_key,omitempty"`
+	// Usage is sent only by the first rank of an engine, because all ranks serve the same requests.
+	Usage *Usage `json:"usage,omitempty"`
+}
+
+// Usage counts an engine's requests and evictions.
+type Usage struct {
+	Requests uint64 `json:"requests"`
+	// Each prompt token has one of these four sources.
+	VLLM     uint64 `json:"vllm"`
+	LMCache  uint64 `json:"lmcache"`
+	Peer     uint64 `json:"peer"`
+	Computed uint64 `json:"computed"`
+	// Evicted and Cleared are the computed tokens that the engine once held, and lost to an eviction or a command.
+	Evicted uint64 `json:"evicted"`
+	Cleared uint64 `json:"cleared"`
+	// Evictions counts the chunks whose last copy the engine has evicted. EvictionAgeMs sums the time for which each
+	// had been unused.
+	Evictions     uint64 `json:"evictions"`
+	EvictionAgeMs uint64 `json:"eviction_age_ms"`
+}
+
+// ParseReport decodes the report in a worker's message.
+func ParseReport(text string) (r Report, err error) {
+	if len(text) > MaxReportBytes {
+		return r, fmt.Errorf("a report of %d bytes: want at most %d", len(text), MaxReportBytes)
+	}
+	if err := json.Unmarshal([]byte(text), &r); err != nil {
+		return Report{}, err
+	}
+	if r.UptimeMs < 0 {
+		return Report{}, errors.New("a report with a negative uptime")
+	}
+	return r, nil
+}
+
+// Prompt returns the number of prompt tokens.
+func (u Usage) Prompt() uint64 { return u.VLLM + u.LMCache + u.Peer + u.Computed }
+
+func (u *Usage) fields() [9]*uint64 {
+	return [...]*uint64{&u.Requests, &u.VLLM, &u.LMCache, &u.Peer, &u.Computed, &u.Evicted, &u.Cleared, &u.Evictions,
+		&u.EvictionAgeMs}
+}
+
+// Plus returns the sum of u and other.
+func (u Usage) Plus(other Usage) Usage {
+	addends := other.fields()
+	for i, field := range u.fields() {
+		*field += *addends[i]
+	}
+	return u
+}
+
+// Since returns the increase from earlier to u. It returns false if a count has decreased.
+func (u Usage) Since(earlier Usage) (increase Usage, ok bool) {
+	before := earlier.fields()
+	for i, field := range u.fields() {
+		if *field < *before[i] {
+			return Usage{}, false
+		}
+		*field -= *before[i]
+	}
+	return u, true
+}

@@ -1,0 +1,80 @@
+package simworker
+
+import (
+	"encoding/json"
+	"maps"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+)
+
+// evictionLog counts the chunks that a store has evicted to make room, and remembers the latest.
+type evictionLog struct {
+	count, ageMs  uint64
+	recent, older map[lmcache.Key]bool
+}
+
+// add records an eviction. The log remembers at least limit chunks, and at most twice as many.
+func (l *evictionLog) add(c *chunk, limit int) {
+	l.count++
+	l.ageMs += uint64(time.Since(c.used).Milliseconds())
+	if l.recent == nil || len(l.recent) >= limit {
+		l.recent, l.older = map[lmcache.Key]bool{}, l.recent
+	}
+	l.recent[c.key] = true
+}
+
+// evictedPrefix returns how many leading keys the store remembers having evicted.
+func (s *store) evictedPrefix(keys []lmcache.Key) (n int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for n < len(keys) && (s.evictions.recent[keys[n]] || s.evictions.older[keys[n]]) {
+		n++
+	}
+	return n
+}
+
+// serve stores the chunks of a request's prompt, and counts its tokens. It returns how many of the chunks are there
+// afterwards. A simulated engine has no GPU, and reads from no peer.
+func (w *Worker) serve(promptTokens int, keys []lmcache.Key) int {
+	held := w.store.prefix(LocalCPU, keys)
+	cached := min(held*w.opts.ChunkSize, promptTokens)
+	evicted := min(w.store.evictedPrefix(keys[held:])*w.opts.ChunkSize, promptTokens-cached)
+	w.mu.Lock()
+	w.usage = w.usage.Plus(pluginwire.Usage{
+		Requests: 1, LMCache: uint64(cached), Computed: uint64(promptTokens - cached), Evicted: uint64(evicted),
+	})
+	w.mu.Unlock()
+	return w.StoreKeys(LocalCPU, keys)
+}
+
+// report returns what the current plugin adds to a heartbeat, or "" if the worker simulates no or an older plugin.
+func (w *Worker) report() string {
+	if w.opts.Plugin < pluginwire.Current {
+		return ""
+	}
+	probe := make([]int64, w.opts.ChunkSize)
+	for i := range probe {
+		probe[i] = int64(i)
+	}
+	report := pluginwire.Report{Run: uint64(w.started.UnixNano()), UptimeMs: time.Since(w.started).Milliseconds(),
+		Events: w.send.nextNumbers(), ChunkSize: w.opts.ChunkSize, ProbeKey: uint64(w.Chunks(probe)[0])}
+	if w.opts.Rank == 0 {
+		w.mu.Lock()
+		report.Usage = new(w.usage)
+		w.mu.Unlock()
+		w.store.mu.Lock()
+		report.Usage.Evictions, report.Usage.EvictionAgeMs = w.store.evictions.count, w.store.evictions.ageMs
+		w.store.mu.Unlock()
+	}
+	text, _ := json.Marshal(report) // It has only numbers and strings.
+	return string(text)
+}
+
+// nextNumbers returns the sequence number of each location's next event.
+func (s *sender) nextNumbers() map[string]int64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return maps.Clone(s.next)
+}
