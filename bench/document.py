@@ -1,5 +1,5 @@
-"""Writes docs/benchmarks.json, which keeps the rows of each leg, and docs/benchmarks.md and docs/mp/benchmarks.md, which
-show those that matter to most readers. It also updates the figures that other pages quote.
+"""Writes docs/benchmarks.json, which keeps the rows of each leg, and docs/benchmarks.md and bench/RESULTS.md, which
+show those that matter to most readers, and the details. It also updates the figures that other pages quote.
 Run as a program, it rewrites them all and prints all rows.
 """
 
@@ -23,7 +23,7 @@ import document_traffic
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 RESULTS = os.path.join(ROOT, "docs", "benchmarks.json")
 PAGE = os.path.join(ROOT, "docs", "benchmarks.md")
-MP_PAGE = os.path.join(ROOT, "docs", "mp", "benchmarks.md")
+DETAILS_PAGE = os.path.join(ROOT, "bench", "RESULTS.md")
 README = os.path.join(ROOT, "README.md")
 OVERVIEW = os.path.join(ROOT, "docs", "overview.md")
 SIZING = os.path.join(ROOT, "docs", "sizing.md")
@@ -37,15 +37,20 @@ INTRO = """# Benchmarks
 than LMCache's controller.
 {wrapper}
 No benchmark uses a GPU. All processes, including the load generator, share two cores, and the machine varies between benchmarks, so ratios
-mean more than absolute figures. See [Method](#method) to repeat them. MP servers have [benchmarks of their own](mp/benchmarks.md).
+mean more than absolute figures. See [Method](#method) to repeat them. [MP servers](#mp-servers) have benchmarks of their own.
 """
 
-MP_INTRO = """# Benchmarks with MP servers
+MP_SUMMARY = """
+## MP servers
 
-{routing}\
+{routing}
+The [detailed results](../bench/RESULTS.md) also cover the cost of a request, restarts, storage limits and throughput.
+"""
 
-The routing fleet has no P2P, and the restart fleet no disks, so do not add up their gains. The [main page](../benchmarks.md) has the failover
-time, the cost of TLS and of long lookups, and the [method](../benchmarks.md#method).
+DETAILS_INTRO = """# Detailed benchmark results
+
+The manual has the [main results](../docs/benchmarks.md), and the [method](../docs/benchmarks.md#method). From [Cost of a request](#cost-of-a-request)
+on, this page is about MP servers. Their routing fleet has no P2P, and their restart fleet no disks, so do not add up those gains.
 """
 
 # New chunks per second that the mp-query benchmark offers.
@@ -103,7 +108,7 @@ FLEET_SIZE = """
 
 A single replica without TLS serves 16 simulated MP servers until a third of all chunks has been evicted, and publishes KV events to a router, which
 sends a query for every 100 new chunks. The replica is then killed and restarted. Times vary by half or more between runs, and grow with
-the number of servers. To provision a replica, use [Sizing](sizing.md), which adds headroom, and the CPU time of replication and TLS.
+the number of servers. To provision a replica, use [Sizing](../docs/mp/sizing.md), which adds headroom, and the CPU time of replication and TLS.
 
 | Cached chunks | 256,000 | 2,560,000 |
 |---|---|---|
@@ -179,10 +184,10 @@ VLLM_P2P_HITS = "predictions that differ by a P2P hit"
 VLLM = """
 ## Predicted hits with real engines
 
-Two vLLM engines with MP servers run on the CPU in the [documented setup](vllm.md).
+Two vLLM engines with MP servers run on the CPU in the [documented setup](../docs/mp/vllm.md).
 The benchmark compares `POST /query` with the `cached_tokens`
 that the engine reports, over {requests} chat requests with evictions, two tenants and a restarted MP server. The prediction was exact
-for {exact} requests. The others differed by the [recomputed last block](vllm.md#predicted-and-actual-hits) ({last_block}) or by a
+for {exact} requests. The others differed by the [recomputed last block](../docs/mp/vllm.md#predicted-and-actual-hits) ({last_block}) or by a
 P2P hit ({p2p_hits}).
 
 Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
@@ -249,9 +254,9 @@ def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
 def with_figures(text: str, figures: dict[str, str]) -> str:
     """Returns a page with its figures updated. Each is the text of a link to its section."""
     for section, figure in figures.items():
-        text, count = re.subn(rf"\[[^][]*\](?=\((?:docs/)?benchmarks\.md#{section}\))", f"[{figure}]", text)
+        text, count = re.subn(rf"\[[^][]*\](?=\([\w./]*(?:benchmarks|RESULTS)\.md#{section}\))", f"[{figure}]", text)
         if count != 1:
-            raise ValueError(f"the page has {count} links to benchmarks.md#{section}, want 1")
+            raise ValueError(f"the page has {count} links to the section {section}, want 1")
     return text
 
 
@@ -267,20 +272,22 @@ def pages(legs: dict[str, Any]) -> dict[str, str]:
                      secured=of("secured", document_secured.conclusion),
                      wrapper=of("production-stack", document_production_stack.conclusion)),
         of("secured", document_secured.section, value),
-        of("long-lookups", document_traffic.long_lookups),
         of("pins", document_pins.section),
         of("overload", document_overload.section),
         of("commands", document_commands.section),
-        LONG_COMMANDS,
         of("production-stack", document_production_stack.section),
-        of("production-stack-cpu", document_production_stack.cpu_section),
         PEER_READS,
         failover(named),
         comparison(EVENTS_TITLE, ENGINE_EVENTS, named) + EVENTS_NOTES,
+        MP_SUMMARY.format(routing=of("routers", document_routing.conclusion)),
         METHOD,
     ]
-    mp = [
-        MP_INTRO.format(routing=of("routers", document_routing.conclusion)),
+    details = [
+        DETAILS_INTRO,
+        of("long-lookups", document_traffic.long_lookups),
+        LONG_COMMANDS,
+        of("production-stack", document_production_stack.details),
+        of("production-stack-cpu", document_production_stack.cpu_section),
         of("secured-traces", document_traffic.section, number),
         of("server-costs", document_server.section, value),
         of("routers", document_routing.routers_section),
@@ -292,7 +299,7 @@ def pages(legs: dict[str, Any]) -> dict[str, str]:
         comparison("Lookup throughput", ONE_REPLICA, named) + ONE_REPLICA_NOTES,
         FLEET_SIZE,
     ]
-    return {PAGE: "".join(main), MP_PAGE: "".join(mp)}
+    return {PAGE: "".join(main), DETAILS_PAGE: "".join(details)}
 
 
 def failover(named: dict[tuple[str, str], Any]) -> str:

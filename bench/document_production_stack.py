@@ -115,6 +115,21 @@ On the coding sessions with the large cache and three routers, the wrapper's p90
 affinity. It is {history} than with history alone, which overloads the fleet, so that its samples range from {overloaded}.
 In the five minutes after a single router's restart, it is {restarted} than with history alone, but {restarted_affinity} than with session affinity.
 
+The engines are simulated. The [detailed results](../bench/RESULTS.md#routing-with-production-stack) have all cases, and the method.
+
+### Where the wrapper is behind
+
+Where the index adds nothing, as with one router, the wrapper is behind history alone by the time that it waits for the prompt's tokens. That
+matters most for long prompts that are almost entirely cached.
+
+{misses}
+"""
+
+DETAILS = """
+## Routing with production-stack
+
+These are the figures behind the [summary](../docs/benchmarks.md#routing-with-production-stack).
+
 The first table shows the p90 time to first token, and the token hit rate. Clients send session IDs only in its last two columns.
 
 | Traffic and CPU cache | Routers | Wrapper | History alone | Round robin | Wrapper with IDs | Session affinity |
@@ -138,16 +153,9 @@ The coding figures are medians over {large_samples} samples, or {small_samples} 
 These samples differ widely, so the wrapper's p90 is followed by its range. The other workloads have one sample each. The wrapper was tuned
 on other samples.{unmeasured}{notes}
 
-### Where the wrapper is behind
-
-Where the index adds nothing, as with one router, the wrapper is behind history alone by the time that it waits for the prompt's tokens. That
-matters most for long prompts that are almost entirely cached.
-
-{misses}
-
 ### The simulation
 
-**Traffic.** The two public traces are those of the [benchmark with other routers](mp/benchmarks.md#routing-with-real-routers), and the rest
+**Traffic.** The two public traces are those of the [benchmark with other routers](#routing-with-real-routers), and the rest
 is generated. Several routers get requests at random.
 
 | Traffic | Description | Warm-up and measurement |
@@ -337,10 +345,16 @@ def section(leg: dict[str, Any]) -> str:
         overloaded=f"{min(overloaded):.0f} to {max(overloaded):.0f} s",
         restarted=results.gain("restarted", "history"),
         restarted_affinity=results.gain("restarted", "session"),
+        misses=results.misses(),
+    )
+
+
+def details(leg: dict[str, Any]) -> str:
+    results = Results(leg)
+    return DETAILS.format(
         steady=results.steady_table(),
         events=results.events_table(),
         clients=results.clients_table(),
-        misses=results.misses(),
         notes="".join(f"\n\n{note}" for note in leg["notes"]),
         large_samples=len(results.seeds(Case(CODING, "one"))),
         small_samples=len(results.seeds(Case(CODING_SMALL_CACHE, "one"))),

@@ -1,4 +1,4 @@
-"""The sections of docs/mp/benchmarks.md about rolling restarts and scale-outs."""
+"""The sections of RESULTS.md about rolling restarts and scale-outs."""
 
 import math
 from typing import Any
@@ -20,11 +20,11 @@ TEXT = """
 ## Cache hit rate during a rolling restart
 
 A restart stalls the lookups that wait for a stopped P2P peer, and loses cache hits. kvctrl avoids the stall by
-[holding the deregistration](reference/p2p.md#stopping-a-server). Drains recover some of the hits.
+[holding the deregistration](../docs/mp/reference/p2p.md#stopping-a-server). Drains recover some of the hits.
 
 Eight simulated MP servers serve the Mooncake trace. Once their caches are full, one is restarted every 5 minutes and stays down for
 30 s. Each has 312 GiB of L1, no L2 and a 100 Gbit/s network, and gets no requests during its drain. kvctrl's real index and planners
-run in the [deterministic simulation](../../coordinator/simulation/DESIGN.md), so the results do not depend on the machine.
+run in the [deterministic simulation](../coordinator/simulation/DESIGN.md), so the results do not depend on the machine.
 {notes} ± is the standard error, and chunks on a peer do not count as hits.
 
 | Scenario | Token hit rate | Time to first token, p90 | Longest lookup stall |

@@ -1,4 +1,4 @@
-"""The sections of docs/mp/benchmarks.md that compare routing policies."""
+"""The sections of RESULTS.md that compare routing policies."""
 
 from statistics import mean
 from typing import Any, NamedTuple
@@ -53,7 +53,7 @@ ESTIMATE_FLAGS = {
 }
 
 CONCLUSION = """\
-**[Routing](#routing-with-real-routers) gains most when pods are replaced and their disks survive.** In such a rollout with
+**[Routing](../bench/RESULTS.md#routing-with-real-routers) gains most when pods are replaced and their disks survive.** In such a rollout with
 coding assistants, llm-d served {llm_d.average} with kvctrl as in its best setup without it ({llm_d.spread}, depending on the workload).
 With stable addresses, vllm-router gained nothing over session affinity. For clients without session IDs, it served
 {vllm_router.average} as with its best other policy ({vllm_router.spread}).
@@ -74,7 +74,7 @@ of 0 means that the lowest rate tried missed the objective, and a dash that it w
 
 The columns say how the router finds a prompt's cache:
 
-- **kvctrl** reports L1 and L2. The routers are set up as in [Routing](routing.md), with precise scoring or `kv_aware`.
+- **kvctrl** reports L1 and L2. The routers are set up as in [Routing](../docs/mp/routing.md), with precise scoring or `kv_aware`.
 - **The engines' events** cover only L1. The settings are the same.
 - **Its own history** is llm-d's approximate index, made as large as the caches, or vllm-router's `cache_aware` with the best settings
   that we found, `--balance-abs-threshold 8 --cache-threshold 0.1`.
@@ -90,7 +90,7 @@ between two steps. A run measures 20 minutes, after 15 minutes of warm-up. Route
 L1 of 2 million tokens, and optionally a disk of 16 million, which reads 45,000 tokens per second with `--l2-prefetch-policy retain`.
 There is no GPU cache and no P2P, and decoding takes no capacity. In a rollout, one engine and its MP server are replaced every five
 minutes, without downtime. They keep the disk, but lose L1. llm-d discovers each replacement as a new pod with a new address. For
-vllm-router, [the address stays the same](routing.md#when-addresses-change).
+vllm-router, [the address stays the same](../docs/mp/routing.md#when-addresses-change).
 
 **Method.** The engines run in virtual time, in lockstep with the routers. Routers break ties at random, so runs vary.
 A turn of a conversation is sent at its recorded time, or one second after the first token of the previous turn if that is later.
@@ -104,7 +104,7 @@ Command: `make bench LEGS=routers TRACE=FILE AGENT_TRACE='traces/*.json'`
 For the same workloads, `kvctrld estimate` predicts the hit rates of `kv_aware` with kvctrl, `cache_aware` and `consistent_hash`. The mean of
 each case was within {mean_error:.1f} points of what vllm-router reached, and each single workload within {largest_error:.1f}. The error is largest
 where a policy overloads a server, because a few chance decisions then change the result. In {agreed} of {compared} comparisons, the
-[verdict](../../cmd/kvctrld/internal/estimate/DESIGN.md#the-verdict) agreed with the real router's results.
+[verdict](../cmd/kvctrld/internal/estimate/DESIGN.md#the-verdict) agreed with the real router's results.
 
 These commands print one of the estimates:
 

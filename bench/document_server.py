@@ -1,4 +1,4 @@
-"""The section of docs/mp/benchmarks.md about the costs inside an MP server."""
+"""The section of RESULTS.md about the costs inside an MP server."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""The section of docs/mp/benchmarks.md about the storage limit."""
+"""The section of RESULTS.md about the storage limit."""
 
 import math
 from typing import Any
@@ -11,7 +11,7 @@ TEXT = """
 A real MP server (LMCache 0.5.7.post1) writes five times its limit of 8 MiB, at 0.625 MiB/s. Meanwhile, it restarts three times, twice
 under a new ID, and kvctrl's leader is killed. Its events pass through a relay, and its older files have been scanned once.
 The usage is measured at the store, and its excess depends on the write rate, not on the size of the limit. Directories fare worse
-because the limit [waits for their store ID](reference/pools.md#store-ids) after each restart, and no agent sends it here. {notes}
+because the limit [waits for their store ID](../docs/mp/reference/pools.md#store-ids) after each restart, and no agent sends it here. {notes}
 
 | Store | Largest excess, in seconds of writes |
 |---|---|

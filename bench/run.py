@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Measures LMCache's own controller and coordinator, and kvctrld, one after the other under the same load, and writes
-docs/benchmarks.md and docs/mp/benchmarks.md.
+docs/benchmarks.md and bench/RESULTS.md.
 """
 
 import argparse

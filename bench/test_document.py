@@ -98,7 +98,7 @@ class QuotedFiguresTest(unittest.TestCase):
                     self.set_row("routers", router_row_name("rollout", 1, "precise+kvctrl", seed, "goodput"), goodput)
                     self.set_row("routers", router_row_name("rollout", 1, best, seed, "goodput"), 10)
                 self.assertIn("[2.0 times as many requests]", self.updated(document.MP_OVERVIEW))
-                self.assertIn("1.0 to 3.0 times", document.pages(self.legs)[document.MP_PAGE])
+                self.assertIn("1.0 to 3.0 times", document.pages(self.legs)[document.PAGE])
 
     def test_missing_figure_is_an_error(self):
         with self.assertRaisesRegex(ValueError, "0 links"):
