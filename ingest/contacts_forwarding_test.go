@@ -208,7 +208,7 @@ func TestContacts_KeepWorkersAliveAcrossLeaderChange(t *testing.T) {
 				State:               n,
 				TakeLastSeen:        n.server.TakeLastSeen,
 				PutBack:             n.server.PutBackLastSeen,
-				Gone:                n.server.Gone,
+				Probe:               portsRefuse,
 				HealthCheckInterval: 5 * time.Second,
 				WorkerTimeout:       30 * time.Second,
 			})

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -42,9 +43,8 @@ type LivenessOptions struct {
 	// (Server.TakeLastSeen). PutBack requeues the times that could not be committed.
 	TakeLastSeen func(context.Context) []registry.LastSeen
 	PutBack      func([]registry.LastSeen)
-	// Gone returns the silent workers whose processes have exited (Server.Gone). If Gone is nil, workers without
-	// heartbeats never expire.
-	Gone func(silent []registry.WorkerInfo) map[registry.WorkerRef]bool
+	// Probe is like Options.PeerResponds, and has the same default.
+	Probe func(ctx context.Context, url, command string) error
 	// Expired, if not nil, is called with the number of workers in each committed expiry: Server.CountExpired.
 	Expired func(workers int)
 
@@ -52,11 +52,10 @@ type LivenessOptions struct {
 	// to the log.
 	Interval time.Duration
 	// HealthCheckInterval is LMCache's health_check_interval. If it is not positive, no worker ever expires. If it is
-	// shorter than Interval, it replaces Interval. A worker that has never sent a heartbeat expires only if its ports
-	// do not respond either.
+	// shorter than Interval, it replaces Interval.
 	HealthCheckInterval time.Duration
-	// WorkerTimeout is LMCache's lmcache_worker_timeout. Default 300s. Unlike in LMCache,
-	// it counts from the last message of any kind.
+	// WorkerTimeout is LMCache's lmcache_worker_timeout. Default 300s. Unlike in LMCache, it counts from the last
+	// message of any kind, and the worker's ports must not respond for that long either.
 	WorkerTimeout time.Duration
 	// SyncTimeout is LMCache's full_sync_timeout_s. 0 selects the registry's default (300s), and a negative value means
 	// never.
@@ -81,6 +80,9 @@ func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 	if o.Now == nil {
 		o.Now = o.Clock.Now
 	}
+	if o.Probe == nil {
+		o.Probe = p2pport.Alive
+	}
 	return cluster.LeaderTask{Name: "lease", Run: (&livenessReporter{LivenessOptions: o}).run}
 }
 
@@ -90,9 +92,11 @@ type livenessReporter struct {
 	// reportedAt is the time of the last report, or of a later election or pause. The registry's time is no substitute,
 	// because no-op entries advance it without expiring anything.
 	reportedAt registry.Micros
+	exits      exitWatch
 }
 
 func (o *livenessReporter) run(ctx context.Context, _ uint64) error {
+	defer o.exits.rounds.Wait()
 	// Silence before this term does not count, because the workers may have had no replica to report to.
 	since := micros(o.Now())
 	lastPass := since
@@ -138,9 +142,7 @@ func (o *livenessReporter) commitReport(ctx context.Context, now, since registry
 		plan.Leftovers[w] = true
 	}
 	plan.LastSeen = o.TakeLastSeen(ctx)
-	if o.Gone != nil {
-		plan.Gone = o.Gone(plan.silent())
-	}
+	plan.Gone = o.exits.exited(ctx, &o.LivenessOptions, plan)
 	report, ok := plan.buildReport()
 	if !ok {
 		return nil
@@ -227,23 +229,12 @@ type reportInputs struct {
 	SyncTimeout  registry.Micros // as in registry.LivenessReport
 	Workers      []registry.WorkerInfo
 	LastSeen     []registry.LastSeen
-	Gone         map[registry.WorkerRef]bool // the workers from silent whose processes have exited
+	Gone         map[registry.WorkerRef]bool // the workers whose processes have exited
 	Leftovers    map[registry.WorkerRef]bool // the ranks whose engines have restarted without them
 	// Waits is true if something in the registry waits for its time to advance: a running full sync, a move that awaits
 	// confirmation, the retention of finished operations, or a worker that is about to become suspect or whose times
 	// lie in the future.
 	Waits bool
-}
-
-// silent returns the overdue workers that send no heartbeats. Their silence alone proves nothing, because LMCache's
-// workers send no heartbeats by default and no other messages while idle.
-func (p reportInputs) silent() (silent []registry.WorkerInfo) {
-	for _, w := range p.Workers {
-		if !w.Beats && p.overdue(max(w.Registered, w.LastSeen)) {
-			silent = append(silent, w)
-		}
-	}
-	return silent
 }
 
 // overdue reports whether a worker with the given last-seen time has exceeded the timeout.
@@ -253,10 +244,9 @@ func (p reportInputs) overdue(last registry.Micros) bool {
 
 // buildReport computes the liveness report. It returns false if no entry is needed.
 //
-// The report lists last-seen times only for registered workers. A worker expires if the timeout has passed since its
-// last-seen time in the registry, its last-seen time in LastSeen, and the start of the term. A worker that never sent
-// heartbeats must also be in Gone. Leftover ranks expire even without a timeout. No worker becomes suspect until the
-// term is older than SuspectAfter.
+// The report lists last-seen times only for registered workers. A worker in Gone expires if the timeout has passed
+// since its last-seen time in the registry, its last-seen time in LastSeen, and the start of the term. Leftover ranks
+// expire even without a timeout. No worker becomes suspect until the term is older than SuspectAfter.
 //
 // The registry uses the report's time to mark suspect workers, abort syncs and delete finished operations. Even an
 // empty report is therefore needed when a worker becomes suspect, at every interval during a sync, and at least once a
@@ -279,7 +269,7 @@ func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 			report.LastSeen = append(report.LastSeen, h)
 		}
 		last := max(w.Registered, w.LastSeen, w.LastHeartbeat, h.Any, h.Heartbeat)
-		hasTimedOut := p.overdue(last) && (w.Beats || p.Gone[w.WorkerRef])
+		hasTimedOut := p.overdue(last) && p.Gone[w.WorkerRef]
 		isLeftover := p.Leftovers[w.WorkerRef] && !wasHeard && p.Now-p.Since > leftoverWait
 		if hasTimedOut || isLeftover {
 			report.Expired = append(report.Expired, w.WorkerRef)

@@ -90,8 +90,9 @@ func TestBuildReport(t *testing.T) {
 			in: reportInputs{Now: 1000 * sec, Timeout: 300 * sec,
 				Workers: workers{heartbeating(workerInfo("b", 0, 0)), heartbeating(workerInfo("a", 0, 0))}},
 			wantExpired: []registry.WorkerRef{workerRef("a"), workerRef("b")}},
-		{name: "a worker without heartbeats may be idle", wantNoReport: true,
-			in: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{workerInfo("a", 0, 99*sec)}}},
+		{name: "silence alone is not enough", wantNoReport: true,
+			in: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Gone: map[registry.WorkerRef]bool{},
+				Workers: workers{workerInfo("a", 0, 99*sec), suspect(heartbeating(workerInfo("b", 0, 0)))}}},
 		{name: "a worker without heartbeats expires if probes fail",
 			in: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{workerInfo("a", 0, 99*sec)},
 				Gone: map[registry.WorkerRef]bool{workerRef("a"): true}},
@@ -121,6 +122,12 @@ func TestBuildReport(t *testing.T) {
 			in: reportInputs{Now: 1e6 * sec, SuspectAfter: -1, Workers: workers{heartbeating(workerInfo("a", 0, 0))}}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
+			if tt.in.Gone == nil { // Unless a case says otherwise, the probes of all workers have failed.
+				tt.in.Gone = map[registry.WorkerRef]bool{}
+				for _, w := range tt.in.Workers {
+					tt.in.Gone[w.WorkerRef] = true
+				}
+			}
 			report, ok := tt.in.buildReport()
 			if ok == tt.wantNoReport {
 				t.Fatalf("report needed = %t, want %t", ok, !tt.wantNoReport)
@@ -156,7 +163,7 @@ func newLivenessFixture(t *testing.T) (*memlog.Log, *Server) {
 func runLivenessTask(t *testing.T, log *memlog.Log, server *Server, now func() time.Time) {
 	task := LivenessTask(LivenessOptions{
 		Log: log, State: log, PutBack: server.PutBackLastSeen,
-		TakeLastSeen: server.TakeLastSeen, Expired: server.CountExpired,
+		TakeLastSeen: server.TakeLastSeen, Expired: server.CountExpired, Probe: portsRefuse,
 		Interval: time.Second, HealthCheckInterval: time.Hour, WorkerTimeout: 5 * time.Second, Now: now,
 	})
 	ctx, cancel := context.WithCancel(context.Background())
@@ -181,7 +188,7 @@ func TestLivenessTask_RecordsHeartbeatsAndExpiresWorkers(t *testing.T) {
 			t.Errorf("LastHeartbeat = %d, LastHeard = %d, want both %d", w.LastHeartbeat, w.LastSeen, at)
 		}
 		entries := log.Len()
-		time.Sleep(6 * time.Second)
+		time.Sleep(7 * time.Second) // The last probe takes another interval.
 		if _, known := log.Registry().Worker(workerRef("i")); known {
 			t.Error("the worker is registered after its timeout, want it expired")
 		}
@@ -208,9 +215,9 @@ func TestLivenessTask_IgnoresOwnPause(t *testing.T) {
 		if _, known := log.Registry().Worker(workerRef("i")); !known {
 			t.Error("the worker expired 4.5 s after the pause, want it registered for 5 s")
 		}
-		time.Sleep(3 * time.Second)
+		time.Sleep(4 * time.Second)
 		if _, known := log.Registry().Worker(workerRef("i")); known {
-			t.Error("the worker is registered 7.5 s after the pause, want it expired")
+			t.Error("the worker is registered 8.5 s after the pause, want it expired")
 		}
 	})
 }

@@ -278,7 +278,7 @@ func (ts *testServer) reportLiveness(t testing.TB, clock *fakeClock) {
 	t.Helper()
 	o := livenessReporter{LivenessOptions: LivenessOptions{
 		Log: ts.server.opts.Submitter.(cluster.Log), State: ts.log, TakeLastSeen: ts.server.TakeLastSeen,
-		PutBack: ts.server.PutBackLastSeen, Gone: ts.server.Gone,
+		PutBack: ts.server.PutBackLastSeen,
 	}}
 	now := micros(clock.now())
 	if err := o.commitReport(t.Context(), now, now); err != nil {

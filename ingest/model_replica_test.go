@@ -33,6 +33,7 @@ type simReplica struct {
 
 	// The state of the liveness task, while this replica is the leader.
 	observingSince, lastReport registry.Micros
+	liveness                   livenessReporter
 }
 
 // boot starts a new Server. The state machine is kept, as if it had been restored from disk.
@@ -147,10 +148,13 @@ const livenessInterval = 5 * time.Second
 
 // reportLiveness runs one round of the leader's liveness task.
 func (r *simReplica) reportLiveness() {
-	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: r, State: r, TakeLastSeen: r.server.TakeLastSeen, PutBack: r.server.PutBackLastSeen, Gone: r.server.Gone,
+	o := &r.liveness
+	defer o.exits.rounds.Wait()
+	o.reportedAt = 0
+	o.LivenessOptions = LivenessOptions{
+		Log: r, State: r, TakeLastSeen: r.server.TakeLastSeen, PutBack: r.server.PutBackLastSeen, Probe: portsRefuse,
 		Interval: livenessInterval, WorkerTimeout: r.sim.workerTimeout, SyncTimeout: r.sim.syncTimeout, Now: r.clock,
-	}}
+	}
 	if r.sim.workerTimeout > 0 {
 		o.HealthCheckInterval = time.Second
 	}

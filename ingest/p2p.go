@@ -3,7 +3,6 @@ package ingest
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -102,7 +101,6 @@ const (
 	responsiveTTL       = 2 * time.Second // a responsive port is not probed again for this long
 	reprobeInterval     = 5 * time.Second // shortest interval between probes of an unresponsive port
 	inconclusiveTTL     = time.Minute     // how long a peer is offered after an inconclusive probe
-	unresponsiveExpiry  = time.Minute     // how long a silent worker's probes must fail before it expires
 	silentProbeInterval = time.Minute     // interval between probes of a silent engine that responds
 	probeTimeout        = 2 * time.Second // limits one probe; the second SYN is sent after 1 s
 
@@ -116,8 +114,8 @@ const (
 type peer struct{ instance, url string }
 
 // peerPorts tracks which engines respond at their P2P or command ports. It probes an engine when a peer lookup would
-// return it, when it is about to expire, and once a minute while it is silent. An unresponsive engine is marked in the
-// registry, which then ranks it last, and is probed until it responds.
+// return it, and once a minute while it is silent. An unresponsive engine is marked in the registry, which then ranks
+// it last, and is probed until it responds.
 //
 // Concurrency: any goroutine. mu is not held while the registry is called.
 type peerPorts struct {
@@ -140,12 +138,11 @@ type peerPorts struct {
 
 // peerPort is the probe state of one peer. Its times are monotonic, because cluster time can be set back.
 type peerPort struct {
-	responsiveUntil   time.Time     // the peer counts as responsive until this time
-	unresponsive      bool          // the last probe failed; written by the running probe, under mu
-	unresponsiveSince time.Time     // start of the current series of failed probes
-	inconclusive      bool          // the last probe timed out before any peer had responded
-	probedAt          time.Time     // end of the last probe
-	probeDone         chan struct{} // closed when the running probe ends; nil if no probe is running
+	responsiveUntil time.Time     // the peer counts as responsive until this time
+	unresponsive    bool          // the last probe failed; written by the running probe, under mu
+	inconclusive    bool          // the last probe timed out before any peer had responded
+	probedAt        time.Time     // end of the last probe
+	probeDone       chan struct{} // closed when the running probe ends; nil if no probe is running
 }
 
 // check reports whether a peer is known to be responsive. Otherwise it waits for a probe and returns probed; the
@@ -183,37 +180,6 @@ func (p *peerPorts) check(deadline time.Time, target peer) (responsive, probed b
 	p.mu.Lock()
 	p.numWaiters--
 	return false, probed
-}
-
-// exitedWorkers returns the workers whose probes have failed for unresponsiveExpiry, and starts probes for a few of the
-// other workers. A firewall may refuse connections to a worker's only port, so such a worker needs further evidence.
-func (p *peerPorts) exitedWorkers(workers []registry.WorkerInfo) map[registry.WorkerRef]bool {
-	exitedEarly := make([]bool, len(workers))
-	for i, w := range workers {
-		exitedEarly[i] = mayHaveExitedEarly(p.opts.State.Registry(), w)
-	}
-
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	gone := make(map[registry.WorkerRef]bool)
-	for _, i := range rand.Perm(len(workers)) { // The random order gives every worker a turn.
-		w := workers[i]
-		target, isConclusive := probeTarget(w)
-		hasOnlyCommandPort := target.url == ""
-		switch port := p.ports[target]; {
-		case !isConclusive && !exitedEarly[i]: // A probe would prove nothing.
-		case port == nil: // It has not been probed yet.
-			port = new(peerPort)
-			started := p.startProbe(target, port, maxBackgroundProbes)
-			if started {
-				p.ports[target] = port
-			}
-		case hasOnlyCommandPort && !exitedEarly[i]: // It may be idle behind a firewall.
-		case port.unresponsive && port.probedAt.Sub(port.unresponsiveSince) >= unresponsiveExpiry:
-			gone[w.WorkerRef] = true
-		}
-	}
-	return gone
 }
 
 // startProbe starts a probe, unless limit probes are already running. The caller holds mu.
@@ -282,9 +248,6 @@ func (p *peerPorts) finishProbe(target peer, port *peerPort, err error) {
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if gone && !port.unresponsive {
-		port.unresponsiveSince = time.Now()
-	}
 	port.unresponsive = gone
 	port.inconclusive = err != nil && !gone
 	port.probedAt = time.Now()
@@ -307,9 +270,4 @@ func (p *peerPorts) serve(ctx context.Context) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.ctx = ctx
-}
-
-// Gone returns the workers among silent whose processes are known to have exited, judging by probes of their ports.
-func (s *Server) Gone(silent []registry.WorkerInfo) map[registry.WorkerRef]bool {
-	return s.peers.exitedWorkers(silent)
 }

@@ -329,7 +329,6 @@ func (p *process) addController() error {
 	p.tasks = append(p.tasks,
 		ingest.LivenessTask(ingest.LivenessOptions{
 			Log: p.node, State: p.state, TakeLastSeen: workers.TakeLastSeen, PutBack: workers.PutBackLastSeen,
-			Gone:                workers.Gone,
 			HealthCheckInterval: p.HealthCheckInterval, WorkerTimeout: p.WorkerTimeout, SyncTimeout: p.SyncTimeout,
 			Expired: workers.CountExpired, Clock: p.node.Clock(), Logger: p.log.Named("lease"),
 		}))

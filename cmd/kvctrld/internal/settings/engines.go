@@ -42,13 +42,12 @@ func engineSettings(c *Config) Group {
 				"set --monitor-ports but not this flag",
 			portNumber),
 		setting(&c.HealthCheckInterval, "health-check-interval", time.Minute, "health_check_interval",
-			"interval between checks for expired workers; -1 disables expiry. A worker that has never sent a "+
-				"heartbeat can expire only if none of its ports respond",
+			"interval between checks for expired workers; -1 disables expiry",
 			satisfies("-1 (off) or at least 1s", func(d time.Duration) bool {
 				return d == -time.Second || d >= time.Second
 			})),
 		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout",
-			"time without a heartbeat after which a worker expires", atLeast(time.Second)),
+			"time after which a worker expires if it sends nothing and its ports do not respond", atLeast(time.Second)),
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
 			"host or host:port that workers send heartbeats to. Set this flag when replicas are behind a load "+
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
