@@ -63,15 +63,18 @@ func wantAllSucceed(t *testing.T, n int, responses chan *httptest.ResponseRecord
 	}
 }
 
+// floodedCommand is how long a command takes in a flood. A replica tolerates the expiries of a much slower engine.
+const floodedCommand = 5 * time.Millisecond
+
 func TestOverload_LateCommandsAreRefusedEarly(t *testing.T) {
-	const perCommand, duration = 50 * time.Millisecond, 4 * time.Second
-	for _, timeout := range []time.Duration{500 * time.Millisecond, time.Second, 2 * time.Second} {
+	const perCommand, duration = floodedCommand, 500 * time.Millisecond
+	for _, timeout := range []time.Duration{250 * time.Millisecond, 500 * time.Millisecond} {
 		for _, factor := range []time.Duration{2, 6} {
 			t.Run(fmt.Sprintf("%s at %d times the capacity", timeout, factor), func(t *testing.T) {
 				atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 					f.addEngine("a", perCommand)
 					path, body := "/pin?timeout="+timeout.String(), pinBody("a", "", 1)
-					defer stream(r, path, body, perCommand/factor, 4*timeout)()
+					defer stream(r, path, body, perCommand/factor, 4*timeout+3*time.Second/factor)()
 
 					before := f.requests.Load()
 					wait := stream(r, path, body, perCommand/factor, duration)
@@ -91,9 +94,9 @@ func TestOverload_LateCommandsAreRefusedEarly(t *testing.T) {
 // The replica learns from the records what has become of the commands that no request waits for.
 func TestOverload_DetachedCommandsAreRefusedEarly(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
-		const path, perCommand, duration = "/pin?timeout=1s&wait=false", 50 * time.Millisecond, 2 * time.Second
+		const path, perCommand, duration = "/pin?timeout=250ms&wait=false", floodedCommand, time.Second
 		f.addEngine("a", perCommand)
-		stream(r, path, pinBody("a", "", 1), perCommand/4, 4*time.Second)()
+		stream(r, path, pinBody("a", "", 1), perCommand/4, 1500*time.Millisecond)()
 		before := f.requests.Load()
 		got := stream(r, path, pinBody("a", "", 1), perCommand/4, duration)()
 		executed := int(f.requests.Load() - before)
@@ -103,11 +106,35 @@ func TestOverload_DetachedCommandsAreRefusedEarly(t *testing.T) {
 	})
 }
 
+// The expiries behind an engine's slow commands cost the cluster little, so they are no reason to refuse the others.
+func TestOverload_BacklogOfOneEngineRefusesNothing(t *testing.T) {
+	for _, interval := range []time.Duration{50 * time.Millisecond, 10 * time.Millisecond} {
+		t.Run("a pin every "+interval.String(), func(t *testing.T) {
+			atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
+				const address, slow, fast = "127.0.0.1:1", 800 * time.Millisecond, time.Millisecond
+				f.addEngine("a", fast)
+				var waits []func() streamResult
+				for range 6 {
+					f.setDelay(address, slow)
+					postConcurrently(r, 1, "/pin", pinBody("a", "", 1))
+					f.setDelay(address, fast)
+					waits = append(waits, stream(r, "/pin?timeout=500ms", pinBody("a", "", 1), interval, time.Second))
+				}
+				for _, wait := range waits {
+					if got := wait(); got.refused > 0 || got.expired == 0 || got.succeeded < got.sent/2 {
+						t.Errorf("got %+v, want some expiries, no refusals, and successes for the rest", got)
+					}
+				}
+			})
+		})
+	}
+}
+
 // The leader sees few expired commands and none of the refused ones, but must still report the engine.
 func TestOverload_StatusNamesTheEngine(t *testing.T) {
 	atEveryReplica(t, func(t *testing.T, f *commandFleet, r *rig) {
 		f.addEngine("a", 200*time.Millisecond)
-		defer stream(r, "/pin?timeout=1s", pinBody("a", "", 1), 100*time.Millisecond, 40*time.Second)()
+		defer stream(r, "/pin?timeout=1s", pinBody("a", "", 1), 12*time.Millisecond, 40*time.Second)()
 		got := f.exec.Problems()
 		if len(got) != 1 || got[0].Name != "a" || !strings.Contains(got[0].Detail, "refused as busy") {
 			t.Errorf("got %+v, want a finding about the engine's refused commands", got)
@@ -175,9 +202,10 @@ func TestOverload_EveryKindIsRefusedEarly(t *testing.T) {
 	} {
 		runInVirtualTime(t, path[1:], func(t *testing.T) {
 			f := newCommandFleet(t)
-			f.addPluginEngine("a", 100*time.Millisecond)
-			defer stream(f.rigs[1], path+"?timeout=1s", body, 25*time.Millisecond, 4*time.Second)()
-			got := stream(f.rigs[1], path+"?timeout=1s", body, 25*time.Millisecond, 2*time.Second)()
+			const query, interval = "?timeout=250ms", 4 * time.Millisecond
+			f.addPluginEngine("a", 25*time.Millisecond)
+			defer stream(f.rigs[1], path+query, body, interval, 2*time.Second)()
+			got := stream(f.rigs[1], path+query, body, interval, 500*time.Millisecond)()
 			if got.expired > 0 || got.refused < got.sent/2 {
 				t.Errorf("got %+v, want the excess to be refused early", got)
 			}
@@ -188,7 +216,7 @@ func TestOverload_EveryKindIsRefusedEarly(t *testing.T) {
 // floodFor floods engine a, which takes 50 ms, until r refuses the pins that have a timeout of a second.
 func (f *commandFleet) floodFor(t *testing.T, r *rig) (wait func() streamResult) {
 	t.Helper()
-	wait = stream(r, "/pin?timeout=1s", pinBody("a", "", 1), 10*time.Millisecond, 4*time.Second)
+	wait = stream(r, "/pin?timeout=1s", pinBody("a", "", 1), 6*time.Millisecond, 5*time.Second)
 	postConcurrently(r, 3, "/pin?timeout=1s", pinBody("a", "", 1))
 	wantResponse(t, r.post("/pin?timeout=1s", undecodable("a", "", 1)), 503, `waiting for \"a\"`)
 	return wait

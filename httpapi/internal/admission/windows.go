@@ -15,6 +15,12 @@ const (
 	idleTime = 250 * time.Millisecond
 	// retryAfter is the Retry-After of a refusal. A client that honors it finds an idle queue without a limit.
 	retryAfter = time.Second
+
+	// A replica tolerates spareRate expiries per second, and sparePerCompletion for each completed command, because
+	// they cost the cluster little. It can save up maxSpare, since commands expire in bursts behind a slow one.
+	spareRate          = 50
+	sparePerCompletion = 0.25
+	maxSpare           = 100
 )
 
 // Outcome is what the end of a command says about its queue.
@@ -36,16 +42,41 @@ const (
 )
 
 // Windows limits how many commands of each queue a replica has in flight, like a congestion window in TCP. A queue has
-// no limit until its commands keep expiring, or one is Late. Each expiry sets the window to half of the commands that
-// completed during that wait. Each completion widens it a little, and an idle period doubles it. The zero value is
-// ready, and safe for concurrent use.
+// no limit until its commands keep expiring while the replica has more expiries than it tolerates, or one is Late.
+// Each expiry then sets the window to half of the commands that completed during that wait. Each completion widens it a
+// little, and an idle period doubles it. The zero value is ready, and safe for concurrent use.
 type Windows struct {
 	mu      sync.Mutex
 	byQueue map[uint64]*window
 	sweptAt time.Time
 	// lastCompleted is when a command of any queue last completed.
 	lastCompleted time.Time
+	// spareExpiries is for the queues without a limit. spareMisses is for the expiries and refusals of the others, so
+	// that a flood that has been limited leaves the former to the rest of the fleet.
+	spareExpiries, spareMisses allowance
 }
+
+// allowance is a token bucket for wasted commands. The zero value is full.
+type allowance struct {
+	used    float64
+	updated time.Time
+}
+
+// take reports whether another wasted command is tolerable.
+func (a *allowance) take(now time.Time) bool {
+	a.refund(now.Sub(a.updated).Seconds() * spareRate)
+	a.updated = now
+	if a.used+1 > maxSpare {
+		return false
+	}
+	a.used++
+	return true
+}
+
+// exhaust discards the savings, on which a new window would end although its flood goes on.
+func (a *allowance) exhaust(now time.Time) { *a = allowance{used: maxSpare, updated: now} }
+
+func (a *allowance) refund(n float64) { a.used = max(a.used-n, 0) }
 
 // window is the state of one queue.
 type window struct {
@@ -102,7 +133,7 @@ func (ws *Windows) Enter(c Command, timeout time.Duration) (_ *Ticket, hasRoom b
 		w.size *= 2
 	}
 	if w.size > 0 && timeout <= w.maxTimeout && w.inFlight >= int(w.size) {
-		w.lastMiss = now
+		ws.prolong(w, now)
 		w.hasRefused = true
 		return nil, false
 	}
@@ -111,6 +142,13 @@ func (ws *Windows) Enter(c Command, timeout time.Duration) (_ *Ticket, hasRoom b
 		followsRefusal: w.hasRefused}
 	w.hasRefused = false
 	return t, true
+}
+
+// prolong keeps a window after a miss, unless the replica could tolerate its misses as expiries.
+func (ws *Windows) prolong(w *window, now time.Time) {
+	if !ws.spareMisses.take(now) {
+		w.lastMiss = now
+	}
 }
 
 // sweepLocked forgets the queues that are idle.
@@ -162,12 +200,15 @@ func (w *window) leave(t *Ticket, outcome Outcome, now time.Time) {
 	case outcome == Completed:
 		w.completed++
 		t.windows.lastCompleted = now
+		t.windows.spareExpiries.refund(sparePerCompletion)
 		if w.size > 0 {
 			w.size += windowGrowth
 		}
 	case outcome == Late:
 		w.size = minWindow
-		w.recordMiss(t, now)
+		w.lastMiss = now
+		t.windows.spareMisses.exhaust(now)
+		w.recordTimeout(t, now)
 	case outcome != Inconclusive && now.Sub(t.arrived) >= t.timeout:
 		w.recordExpiry(t, outcome, now)
 	}
@@ -177,6 +218,15 @@ func (w *window) leave(t *Ticket, outcome Outcome, now time.Time) {
 // when others were already expiring, which the commands of a burst do not. A member or a cluster that has completed
 // nothing meanwhile has stalled, and may well catch up, so the observation then starts again.
 func (w *window) recordExpiry(t *Ticket, outcome Outcome, now time.Time) {
+	switch {
+	case w.size > 0:
+		t.windows.prolong(w, now)
+	case t.windows.spareExpiries.take(now):
+		return
+	default:
+		w.lastMiss = now
+		t.windows.spareMisses.exhaust(now)
+	}
 	completed := w.completed - t.completedBefore
 	hasStalled := outcome == Unsent && completed == 0 || t.windows.lastCompleted.Before(t.arrived)
 	if w.began.IsZero() || hasStalled {
@@ -185,11 +235,11 @@ func (w *window) recordExpiry(t *Ticket, outcome Outcome, now time.Time) {
 	if w.size > 0 || t.arrived.After(w.began) {
 		w.size = max(minWindow, float64(completed)/2)
 	}
-	w.recordMiss(t, now)
+	w.recordTimeout(t, now)
 }
 
-func (w *window) recordMiss(t *Ticket, now time.Time) {
-	w.lastMiss = now
+// recordTimeout notes that a command's timeout has proved too short.
+func (w *window) recordTimeout(t *Ticket, now time.Time) {
 	if t.timeout >= w.maxTimeout || now.Sub(w.maxTimeoutMissed) >= w.maxTimeout {
 		w.maxTimeout, w.maxTimeoutMissed = t.timeout, now
 	}
