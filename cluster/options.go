@@ -74,9 +74,8 @@ type StateMachine interface {
 type LeaderTask struct {
 	Name string
 	Run  func(ctx context.Context, term uint64) error
-	// Pause, if set, is called before a planned change of leader. It returns when the work that the change would
-	// interrupt has ended, or ctx ends, and holds back new work until resume is called.
-	Pause func(ctx context.Context) (resume func())
+	// Pause, if set, is called before a planned change of leader, which waits for the task until the deadline.
+	Pause func(deadline time.Time) Pause
 }
 
 // Options configure a Node. The zero value of each field is usable, except FSM.

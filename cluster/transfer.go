@@ -60,18 +60,8 @@ func (n *Node) transferGracefully(ctx context.Context, nodeID string) error {
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, time.Until(deadline)-transferReserve)
 	}
-	pauseCtx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	// A hung member of one plane must not use up the time of the other.
-	resumes := parallel.Map(n.opts.LeaderTasks, func(task LeaderTask) func() {
-		if task.Pause == nil {
-			return func() {}
-		}
-		return task.Pause(pauseCtx)
-	})
-	for _, resume := range resumes {
-		defer resume()
-	}
+	resume := PauseTasks(ctx, n.opts.LeaderTasks, timeout)
+	defer resume()
 	return n.transferError(n.transferTo(ctx, nodeID), nodeID)
 }
 

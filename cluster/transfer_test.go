@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
@@ -47,25 +47,46 @@ func TestTransfer_OnlyToVoters(t *testing.T) {
 	})
 }
 
-// TestTransfer_PausesAllTasksAtOnce tests that a task with a hung command leaves the others their time.
+// recordedPause is the Pause of a task whose work ends at idleAt.
+type recordedPause struct {
+	idleAt                 time.Time
+	drained, held, resumed time.Time
+}
+
+func (p *recordedPause) Drain(ctx context.Context) {
+	p.drained = time.Now()
+	backoff.Sleep(ctx, time.Until(p.idleAt))
+}
+
+func (p *recordedPause) Hold(ctx context.Context) bool {
+	p.held = time.Now()
+	return backoff.Sleep(ctx, time.Until(p.idleAt))
+}
+
+func (p *recordedPause) Resume() { p.resumed = time.Now() }
+
+// TestTransfer_PausesAllTasksAtOnce tests that a task with a hung command leaves the others their time, and that they
+// hold back their work only at the end of it.
 func TestTransfer_PausesAllTasksAtOnce(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
-		var pausedInTime, resumed atomic.Int32
-		hung := LeaderTask{
-			Name: "hung",
-			Run:  func(ctx context.Context, _ uint64) error { <-ctx.Done(); return nil },
-			Pause: func(ctx context.Context) func() {
-				if ctx.Err() == nil {
-					pausedInTime.Add(1)
-				}
-				<-ctx.Done()
-				return func() { resumed.Add(1) }
-			},
+		pauses := []*recordedPause{{idleAt: time.Now().Add(time.Hour)}, {}}
+		c := startSim(t, simOptions{fakeFSM: true, tune: func(o *Options) {
+			for _, p := range pauses {
+				o.LeaderTasks = append(o.LeaderTasks, LeaderTask{
+					Name:  "commands",
+					Run:   func(ctx context.Context, _ uint64) error { <-ctx.Done(); return nil },
+					Pause: func(time.Time) Pause { return p },
+				})
+			}
+		}})
+		leader := c.waitLeader()
+		began := time.Now()
+		testutil.Must(t, leader.Transfer(t.Context(), ""))
+		for _, p := range pauses {
+			wantEqual(t, "time until Drain", p.drained.Sub(began), 0)
+			wantEqual(t, "time until Hold", p.held.Sub(began), pauseTimeout)
+			wantEqual(t, "is resumed", p.resumed.IsZero(), false)
 		}
-		c := startSim(t, simOptions{fakeFSM: true, tune: func(o *Options) { o.LeaderTasks = []LeaderTask{hung, hung} }})
-		testutil.Must(t, c.waitLeader().Transfer(t.Context(), ""))
-		wantEqual(t, "tasks that were paused in time", pausedInTime.Load(), 2)
-		wantEqual(t, "resumed tasks", resumed.Load(), 2)
 	})
 }
 

@@ -35,6 +35,14 @@ func (p promptChunks) within(n int64) []registry.Key {
 	return p.keys[:min(int(n/p.size), len(p.keys))]
 }
 
+// end returns the keys from the last full chunk on, because not every engine stores a partial one.
+func (p promptChunks) end() []registry.Key {
+	if !p.known() {
+		return nil
+	}
+	return p.keys[min(max(int(p.tokens/p.size), 1), len(p.keys))-1:]
+}
+
 // findChunks sets op.chunks if an instance holds the start of the prompt, and reports whether they are known.
 func (op *operation) findChunks(instance string) bool {
 	if !op.chunks.known() {

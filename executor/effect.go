@@ -25,8 +25,9 @@ const (
 // eventLag is how far the index may trail a worker's response. It is normally about 20 ms behind.
 const eventLag = 2 * time.Second
 
-// expectsEffect reports whether the index lists chunks that the command should act on: any of those that a clear
-// covers, and otherwise the first chunk of the prompt. An index that has lost events is no evidence.
+// expectsEffect reports whether the index lists chunks that the command should act on: any for the clear of a location,
+// the prompt's end for that of a prompt, whose beginning may be pinned for others, and otherwise its first chunk. An
+// index that has lost events is no evidence.
 func (op *operation) expectsEffect() bool {
 	c := op.command
 	reg := op.registry()
@@ -40,7 +41,7 @@ func (op *operation) expectsEffect() bool {
 			mayBeEmpty := l.Lossy && isRepaired(l.Location) // Clearing another location always fails.
 			return l.Keys > 0 && !mayBeEmpty
 		case c.clearsPrompt():
-			return !l.Lossy && op.countListed(w, l.Location) > 0
+			return !l.Lossy && len(op.held(streamOf(w, l.Location), op.chunks.end())) > 0
 		}
 		return !l.Lossy && op.chunks.known() && reg.Holds(streamOf(w, l.Location), op.chunks.keys[0])
 	})
@@ -122,6 +123,7 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 	c := op.command
 	switch {
 	case f.State != registry.EventDone || f.NumTokens != 0:
+	case c.clearsPrompt() && op.effects.Remaining > 0: // It has a warning about those chunks.
 	case c.All:
 		op.warnf("unpin did nothing: instance %q has no pins in %s", c.Source.Instance,
 			cmp.Or(c.Source.Location, "any location"))

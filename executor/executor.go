@@ -28,6 +28,7 @@ type Executor struct {
 	unanswered unansweredWorkers
 	moves      runningMoves
 	spent      spentMarks
+	watches    watchResults
 	stats      *counters
 	term       atomic.Int64 // the latest in which this replica has led; set by Lead
 	// pauseClock detects pauses of the process. Unlike cluster time, it shows that the machine was suspended.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -35,22 +34,4 @@ func TestDo_Panic(t *testing.T) {
 			wantNoOpenOperations(t, f.log.Registry())
 		})
 	}
-}
-
-// A pause lets the running commands finish, and holds back new ones until it ends.
-func TestPause(t *testing.T) {
-	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
-		release := make(chan struct{})
-		time.AfterFunc(time.Second, func() { close(release) })
-		w := f.startEngine("a", replyAfter(release, 4))[0]
-		f.detach(pinOf("a", 4))
-		resume := f.exec.LeaderTasks()[0].Pause(t.Context())
-		wantNoOpenOperations(t, f.log.Registry())
-
-		held := f.start(pinOf("a", 4))
-		time.Sleep(time.Second)
-		w.wantRequests(t, 1)
-		resume()
-		wantError(t, <-held, nil)
-	})
 }

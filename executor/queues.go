@@ -3,6 +3,7 @@ package executor
 import (
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -23,6 +24,7 @@ type queueName struct {
 // place is the position of a command or a health check in its queues.
 type place struct {
 	command *Command // nil for a health check
+	joined  time.Time
 	names   []queueName
 	behind  int           // the number of queues in which it is not first
 	first   chan struct{} // closed when it is first in all
@@ -48,7 +50,7 @@ func (q *workerQueues) join(c *Command, names ...queueName) *place {
 	if q.byName == nil {
 		q.byName = map[queueName][]*place{}
 	}
-	p := &place{command: c, names: names, first: make(chan struct{})}
+	p := &place{command: c, joined: time.Now(), names: names, first: make(chan struct{})}
 	for _, name := range names {
 		p.behind += min(len(q.byName[name]), 1)
 		q.byName[name] = append(q.byName[name], p)
@@ -98,11 +100,17 @@ func (q *workerQueues) hasClear(w registry.WorkerRef) bool {
 
 // hasFollowers reports whether a command waits behind a place.
 func (q *workerQueues) hasFollowers(p *place) bool {
+	return q.hasFollower(p, func(*Command, time.Duration) bool { return true })
+}
+
+// hasFollower is like hasFollowers, for the commands that match.
+func (q *workerQueues) hasFollower(p *place, matches func(c *Command, waited time.Duration) bool) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	now := time.Now()
 	return slices.ContainsFunc(p.names, func(name queueName) bool {
 		return slices.ContainsFunc(q.byName[name], func(other *place) bool {
-			return other != p && other.command != nil
+			return other != p && other.command != nil && matches(other.command, now.Sub(other.joined))
 		})
 	})
 }

@@ -26,7 +26,7 @@ func (o *oracle) checkServing(c *simCommand) {
 	o.cover(c.warns(reasonServing), "a serving source keeps the prompt")
 	if isSpared {
 		since := c.accepted
-		if c.deadline()/2 < longestWatch { // It has no time to watch.
+		if o.maySkipWatch(c) {
 			since = since.Add(-longestWatch)
 		}
 		o.check(c.canHarm(source) && source.hasStoredForLong(since, c.ended), "truth",
@@ -41,6 +41,26 @@ func (o *oracle) checkServing(c *simCommand) {
 			"%s reached %s while it was serving", c, source.name)
 		o.cover(o.mayWatch(c) && req.asked.Sub(c.accepted) > time.Second, "a command waits until its engine is idle")
 	}
+}
+
+// maySkipWatch reports whether a command may judge its source by the stores before its acceptance: if it or a command
+// behind it has no time for a watch, or if the source was found serving before, and the command is a move or has a
+// harmless one behind it.
+func (o *oracle) maySkipWatch(c *simCommand) bool {
+	source := o.fleet.engines[c.Source.Instance]
+	var isHurried, wasServing, holdsUpHarmless bool
+	for _, other := range o.commands {
+		if other.Source.Instance != source.name || other.submitted.After(c.ended) {
+			continue
+		}
+		if other != c && !other.accepted.IsZero() && other.accepted.Before(c.accepted) {
+			wasServing = wasServing || o.mayWatch(other)
+			continue
+		}
+		isHurried = isHurried || other.deadline()/2 < longestWatch
+		holdsUpHarmless = holdsUpHarmless || !other.canHarm(source)
+	}
+	return isHurried || wasServing && (c.Kind == registry.CommandMove || holdsUpHarmless)
 }
 
 // canHarm reports whether a command takes chunks from the requests of its source.

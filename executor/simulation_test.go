@@ -44,6 +44,7 @@ type simulation struct {
 	commandOf map[*request]*simCommand // without health checks
 	statuses  []statusSample
 	elections []interval // the times without a leader
+	shutdowns []interval // the times in which a leader prepared to hand over
 	trace     []traceLine
 }
 
@@ -246,12 +247,17 @@ func simulate(t *testing.T, seed uint64) *simulation {
 	if s.leaderChanges {
 		term := uint64(1)
 		repeat(15*time.Second, func(r *rand.Rand) {
+			resume := func() {}
+			if !s.cutOffs && !s.oneIn(4, "crash") {
+				resume = s.prepareShutdown(5 * time.Second)
+			}
 			began := time.Now()
 			if s.cutOffs {
 				s.locked(func() { s.isCutOff = true })
 				time.Sleep(2 * time.Second)
 			}
 			s.stepDown()
+			resume()
 			s.locked(func() { s.isCutOff = false })
 			pause(r, time.Second)
 			term++

@@ -250,7 +250,8 @@ func (o *oracle) reasonsToWait(c *simCommand) (reasons, doubted []interval) {
 			continue
 		}
 		if o.mayWatch(other) {
-			reasons = append(reasons, interval{other.accepted, other.accepted.Add(longestWatch)})
+			ends := []time.Time{other.accepted.Add(longestWatch), c.accepted.Add(c.deadline() / 2)}
+			reasons = append(reasons, interval{other.accepted, slices.MinFunc(ends, time.Time.Compare)})
 		}
 		if len(other.requests) > 0 {
 			reasons = append(reasons, interval{other.requests[0].asked, other.ended})

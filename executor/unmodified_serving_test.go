@@ -2,6 +2,7 @@ package executor
 
 import (
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -113,6 +114,93 @@ func TestServing_SparesRequests(t *testing.T) {
 		if took := time.Since(began); took > 2*lastRequestLag {
 			t.Errorf("got all refusals after %s, want them after one watch", took)
 		}
+	})
+}
+
+// A script alternates requests and commands, so its engine stores chunks all the time, but never during a command.
+func TestServing_SequentialScriptWaitsRarely(t *testing.T) {
+	for name, command := range map[string]Command{
+		"clear": clearOf("a"), "compress": compressOf("a", twoChunks), "move": moveOf("a", "plugin-b", twoChunks),
+	} {
+		withFleet(t, name, func(t *testing.T, f *fleet) {
+			const rounds, request = 100, 600 * time.Millisecond
+			f.keepServingFor("a", time.Minute) // A result from the engine's time in the router must not last.
+			began, copies := time.Now(), 0
+			var waited time.Duration
+			for i := range rounds {
+				time.Sleep(request)
+				f.locked(func() { f.engines["a"].serve([]registry.Key{key1, key2, otherKey1 + 9 + registry.Key(i)}) })
+				accepted, earlier := time.Now(), len(f.requests)
+				ev, err := f.do(command)
+				if err != nil {
+					t.Fatalf("round %d: %v", i, err)
+				}
+				waited += f.requests[earlier].asked.Sub(accepted)
+				if strings.Contains(strings.Join(ev.Warnings, ""), reasonServing) {
+					copies++
+				}
+				if command.Kind == registry.CommandCompress {
+					f.wantDone(decompressOf("a", twoChunks), twoChunks)
+				}
+			}
+			if took := time.Since(began); waited > took*2/5 || copies > int(servingTime/request) {
+				t.Errorf("got waits for %s of %s and %d copies, want a third, and copies only at first",
+					waited, took, copies)
+			}
+			f.wantSentWithin(clearOf("a"), watchTime) // The next requests store their chunks again.
+			f.keepServing("a")
+			f.wantRejectedAsServing(clearOf("a"))
+		})
+	}
+}
+
+// keepServingFor returns when an engine has served for the given time, and a watch has just noticed that.
+func (f *fleet) keepServingFor(name string, duration time.Duration) {
+	f.serveFor(name, duration, 200*time.Millisecond)
+	time.Sleep(duration - 2*lastRequestLag)
+	f.wantRejectedAsServing(clearOf(name))
+	time.Sleep(lastRequestLag)
+}
+
+func TestServing_WatchHoldsUpNoOtherCommand(t *testing.T) {
+	pinWithin := func(f *fleet, deadline, limit time.Duration) {
+		f.t.Helper()
+		pin, began := pinOf("a", twoChunks), time.Now()
+		pin.Deadline = deadline
+		if _, err := f.do(pin); err != nil || time.Since(began) > limit {
+			f.t.Errorf("the pin ended with %v after %s, want success within %s", err, time.Since(began), limit)
+		}
+	}
+	for name, command := range map[string]Command{"clear": clearOf("a"), "move": moveOf("a", "plugin-b", twoChunks)} {
+		withFleet(t, name+" and a short timeout", func(_ *testing.T, f *fleet) {
+			f.store("a", cpu, key1, key2)
+			f.serveFor("a", time.Hour, 3*time.Second)
+			time.Sleep(servingTime + watchTime)
+			for range 20 {
+				f.detach(command)
+				pinWithin(f, time.Second, 500*time.Millisecond)
+				time.Sleep(4 * time.Second)
+			}
+		})
+		withFleet(t, name+" on an engine that is known to serve", func(_ *testing.T, f *fleet) {
+			f.store("a", cpu, key1, key2)
+			f.keepServing("a")
+			f.wantRejectedAsServing(clearOf("a"))
+			for range 20 {
+				f.detach(command)
+				pinWithin(f, DefaultDeadline, 500*time.Millisecond)
+				time.Sleep(4 * time.Second)
+			}
+		})
+	}
+	withFleet(t, "a move relies on the last watch", func(t *testing.T, f *fleet) {
+		f.store("a", cpu, key1, key2)
+		f.keepServingFor("a", time.Minute)
+		f.wantSentWithin(moveOf("a", "plugin-b", twoChunks), 0)
+	})
+	withFleet(t, "a clear does not, because the engine may have left its router", func(_ *testing.T, f *fleet) {
+		f.keepServingFor("a", time.Minute)
+		f.wantSentWithin(clearOf("a"), watchTime)
 	})
 }
 

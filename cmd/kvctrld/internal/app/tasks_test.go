@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -24,7 +25,7 @@ func TestSupervisedTasks_RestartInTheSameTerm(t *testing.T) {
 				}
 				return nil
 			},
-			Pause: func(context.Context) func() { return func() {} },
+			Pause: func(time.Time) cluster.Pause { return nil },
 		}}}
 		task := p.supervisedTasks()[0]
 		if err := task.Run(t.Context(), 7); err != nil || !slices.Equal(terms, []uint64{7, 7}) {
