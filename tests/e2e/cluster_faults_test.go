@@ -36,6 +36,8 @@ type faultTest struct {
 	options   ClusterOptions
 	single    bool // one replica instead of three
 	nonVoters int  // non-voting replicas, in addition to the three voters
+	// light keeps the load and the election timeout of the short form in the long one.
+	light bool
 	// drained means that nothing is in flight to a process when it exits.
 	drained bool
 	// rounds is the maximum number of faults in the long form. Default: -e2e.rounds; the
@@ -59,6 +61,9 @@ func (ft faultTest) run(t *testing.T) {
 		size, want = 1, slowRates
 	} else if !testutil.Long() {
 		t.Parallel()
+		ft.light = true
+	}
+	if ft.light {
 		want, ft.options.ProductionTimeouts = lightRates, false
 	}
 	c := StartCluster(t, size, ft.options)

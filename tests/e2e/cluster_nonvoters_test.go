@@ -19,10 +19,11 @@ import (
 // TestCluster_NonVoters runs two non-voting replicas next to three voters, with workers and
 // clients at all five. First a non-voter is killed. Then both non-voters and a voter are killed,
 // which leaves two of five replicas but two of three votes. Then the leader is killed, and
-// another voter takes over.
+// another voter takes over. The load is light, because five replicas share the machine, and starving either of two
+// voters would end the quorum.
 func TestCluster_NonVoters(t *testing.T) {
 	testutil.SkipUnlessLong(t)
-	faultTest{nonVoters: 2, rounds: 2, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
+	faultTest{nonVoters: 2, light: true, rounds: 2, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		nonVoters := c.Replicas()[3:]
 		isVoter := func(r *Replica) bool { return !slices.Contains(nonVoters, r) }
 		followers := c.Followers()
