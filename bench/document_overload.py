@@ -34,6 +34,7 @@ With TLS, the excess must also be decrypted. At twice the rate and without a tim
 63% of the usual rate succeed at the leader and 67% through the followers, against 76% and 89% without TLS, and no election.
 
 Command: `make bench LEGS=overload`. Add `OVERLOAD=2x,6x-0.5s` to repeat only those runs.
+`make bench LEGS=overload-before BEFORE=FILE,FILE` compares this build with older ones, and records nothing.
 """
 
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from coordinators import Coordinators
 from legs import MILLION, Leg, Row
+from legs_overload import overload_before
 from processes import GaveUp
 from systems import System
 
@@ -113,4 +114,4 @@ def compare(leg: Leg, loads: Loads, start: Start) -> list[Row]:
     return [samples[description].row(description) for description in samples]
 
 
-ALONE = {"before": before}
+ALONE = {"before": before, "overload-before": overload_before}

@@ -1,6 +1,7 @@
 """The benchmark of an overload, P13: a router sends more pins than the controller can complete, and does not wait for them."""
 
 import contextlib
+import dataclasses
 import fnmatch
 import functools
 import math
@@ -108,11 +109,15 @@ def selected_runs() -> list[Run]:
     return [run for run in RUNS if any(fnmatch.fnmatch(run.name, pattern) for pattern in patterns)]
 
 
-def overload(leg: Leg) -> list[Row]:
-    """Measures the selected runs, and keeps the recorded figures of the others."""
+def prepare(leg: Leg) -> None:
     require_lmcache(leg)
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+
+
+def overload(leg: Leg) -> list[Row]:
+    """Measures the selected runs, and keeps the recorded figures of the others."""
+    prepare(leg)
     figures = document_overload.figures_of(document.load(document.RESULTS).get("overload", {}).get("rows", []))
     other_work = []
     for run in selected_runs():
@@ -124,6 +129,27 @@ def overload(leg: Leg) -> list[Row]:
     if max(other_work) > SHARED_CORES:
         leg.notes.append("The machine was shared with other work.")
     return [row for run in RUNS if run in figures and not run.is_lmcache for row in rows_of(run, figures)]
+
+
+def overload_before(leg: Leg) -> list[Row]:
+    """Measures the selected runs with this build and with each binary that BEFORE lists, which Row.lmcache stands for."""
+    binaries = [os.path.abspath(path) for path in os.environ.get("BEFORE", "").split(",")]
+    if not all(os.path.isfile(binary) and os.access(binary, os.X_OK) for binary in binaries):
+        raise GaveUp("set BEFORE to the paths of older kvctrld binaries, separated by commas")
+    prepare(leg)
+    rows = []
+    for run in selected_runs():
+        if run.is_lmcache:
+            continue
+        figures = {}
+        for binary in [None, *binaries]:
+            print(f"{binary or 'this build'}, with {busy_cores():.1f} cores busy", flush=True)
+            with leg.systems.three(binary=binary) as system:
+                figures[binary] = measure(leg, system, run)
+        for binary in binaries:
+            compared = rows_of(run, {run: figures[None], run._replace(is_lmcache=True): figures[binary]})
+            rows += [dataclasses.replace(row, what=f"{row.what}, against {os.path.basename(binary)}") for row in compared]
+    return rows
 
 
 def rows_of(run: Run, figures: dict[Run, dict[str, float | None]]) -> list[Row]:
