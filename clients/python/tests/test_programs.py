@@ -1,4 +1,4 @@
-"""Runs the README's programs against real replicas, simulated engines and a stand-in for vLLM's HTTP API."""
+"""Runs the commands for many engines, and the README's program, against real replicas and simulated engines."""
 
 from __future__ import annotations
 
@@ -8,14 +8,8 @@ import os
 import re
 import sys
 import tempfile
-import threading
 import unittest
-from collections import Counter
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
-
-import httpx
 
 import kvctrl
 from fakes import FOREVER
@@ -26,39 +20,6 @@ README = Path(__file__).parent.parent / "README.md"
 ENGINES = "vllm-0", "vllm-1", "vllm-2"
 
 
-class FakeVllm(ThreadingHTTPServer):
-    """Serves each engine's API below its name. A request makes the engine cache the prompt, by copying it from vllm-0."""
-
-    def __init__(self, kvctrl_url: str) -> None:
-        super().__init__(("127.0.0.1", 0), VllmHandler)
-        self.kvctrl_url = kvctrl_url
-        self.resets: Counter[str] = Counter()
-
-
-class VllmHandler(BaseHTTPRequestHandler):
-    server: FakeVllm
-
-    def do_POST(self) -> None:
-        _, engine, route = self.path.split("/", 2)
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        response: dict[str, Any] = {}
-        if route == "reset_prefix_cache":
-            self.server.resets[engine] += 1
-            response["success"] = self.server.resets[engine] > 1  # Running requests make a reset fail.
-        elif route != "v1/completions":
-            return self.send_error(404)
-        elif engine != "vllm-0":
-            copy = {"old_position": ["vllm-0", "local_cpu"], "new_position": [engine, "local_cpu"], "copy": True}
-            copy_prompt = {**copy, "tokens": json.loads(body)["prompt"]}
-            httpx.post(f"{self.server.kvctrl_url}/move", json=copy_prompt, timeout=FOREVER, trust_env=False).raise_for_status()
-        self.send_response(200)
-        self.end_headers()
-        self.wfile.write(json.dumps(response).encode())
-
-    def log_message(self, format: str, *args: Any) -> None:
-        pass
-
-
 @unittest.skipUnless(os.path.exists(BINARY), "make build makes bin/kvctrld")
 class ProgramsTest(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self) -> None:
@@ -67,21 +28,6 @@ class ProgramsTest(unittest.IsolatedAsyncioTestCase):
         self.url = replicas.engines[0]
         self.client = kvctrl.AsyncClient(self.url, deadline=FOREVER)
         self.addAsyncCleanup(self.client.aclose)
-
-        self.vllm = FakeVllm(self.url)
-        threading.Thread(target=self.vllm.serve_forever).start()
-        self.addCleanup(self.vllm.server_close)
-        self.addCleanup(self.vllm.shutdown)
-
-        directory = tempfile.TemporaryDirectory()
-        self.addCleanup(directory.cleanup)
-        self.directory = Path(directory.name)
-        (self.directory / "prompts.json").write_text(json.dumps([PROMPT]))
-        self.unused_programs = set()
-        for name, source in re.findall(r"```python\n# (\w+\.py)(.*?)```", README.read_text(), re.DOTALL):
-            source = source.replace(":8000", f":{self.vllm.server_port}/{{engine.instance_id}}")
-            (self.directory / name).write_text("#" + source)
-            self.unused_programs.add(name)
 
         async def are_ready() -> bool:
             return sum(engine.has_plugin for engine in (await self.client.instances()).instances) == len(ENGINES)
@@ -96,38 +42,37 @@ class ProgramsTest(unittest.IsolatedAsyncioTestCase):
 
         await until(are_holders)
 
-    async def run_program(self, name: str, *arguments: str) -> None:
-        env = os.environ | {"KVCTRL_ADDR": self.url, "MODEL": "sim", "NO_PROXY": "127.0.0.1"}
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, name, *arguments, cwd=self.directory, env=env, stdout=asyncio.subprocess.PIPE
-        )
-        printed, _ = await process.communicate()
-        self.assertEqual(process.returncode, 0, f"{name} printed {printed.decode()}")
-        self.unused_programs.discard(name)
+    async def take_out(self, engine: str) -> int | None:
+        """Returns the program's exit code."""
+        (source,) = re.findall(r"```python\n(# take_out\.py.*?)```", README.read_text(), re.DOTALL)
+        with tempfile.TemporaryDirectory() as directory:
+            Path(directory, "prompts.json").write_text(json.dumps([PROMPT]))
+            env = os.environ | {"KVCTRL_ADDR": self.url}
+            quiet = asyncio.subprocess.DEVNULL
+            process = await asyncio.create_subprocess_exec(sys.executable, "-c", source, engine, cwd=directory, env=env, stdout=quiet, stderr=quiet)
+            return await process.wait()
 
     async def test_programs(self) -> None:
-        await self.run_program("warm.py", "vllm-1")
+        self.assertEqual(await self.take_out("vllm0"), 1)
+        self.assertEqual(await self.take_out("vllm-0"), 0)
         await self.wait_for_holders("vllm-0", "vllm-1")
 
-        (await self.client.clear("vllm-1")).raise_for_status()
-        await self.wait_for_holders("vllm-0")
-        await self.run_program("take_out.py", "vllm-0")
-        await self.wait_for_holders("vllm-0", "vllm-1")
+        system_prompt = PROMPT[:256]
+        pinned = await self.client.pin("vllm-?", system_prompt, ttl=3600)
+        self.assertIn("1 of 3 engines; vllm-2: the engine has not cached", pinned.error)
+        self.assertEqual([result.num_tokens for result in pinned.results], [256, 256, 0])
 
-        await self.run_program("keep_pinned.py")  # vllm-2 has not cached the prompt yet.
-        for engine in ENGINES:
-            (pin,) = (await self.client.pins(engine)).raise_for_status().pins
-            self.assertEqual(pin.num_tokens, len(PROMPT))
-            self.assertIsNotNone(pin.expires_in)
+        for deleted_tokens in 2 * 768, 0:  # The pinned beginning stays, and is no failure.
+            deleted = (await self.client.delete("*", PROMPT)).raise_for_status()
+            self.assertEqual((deleted.num_tokens, deleted.remaining_chunks), (deleted_tokens, 2))
+            self.assertEqual([result.instance_id for result in deleted.results], list(ENGINES))
+        self.assertEqual((await self.client.delete("vllm-0", system_prompt)).results[0].code, "no_effect")
 
-        await self.run_program("erase.py")
+        self.assertEqual((await self.client.unpin("*-0", system_prompt)).raise_for_status().num_tokens, 256)
+        self.assertEqual((await self.client.unpin_all("*")).raise_for_status().num_tokens, 256)
+        (await self.client.delete("*", PROMPT)).raise_for_status()
         await self.wait_for_holders()
-        self.assertEqual(self.vllm.resets, dict.fromkeys(ENGINES, 2))
-        async with httpx.AsyncClient(timeout=FOREVER, trust_env=False) as http:
-            clears = (await http.get(f"{self.url}/events?kind=clear&consistency=linearizable")).json()["events"]
-        on_disk = {clear["source"]["instance_id"] for clear in clears if clear["source"]["location"] == "LocalDiskBackend"}
-        self.assertEqual(on_disk, set(ENGINES))
-        self.assertEqual(self.unused_programs, {"fleet.py"})
+        self.assertEqual((await self.client.delete("other-*", PROMPT)).code, "unknown_instance")
 
 
 if __name__ == "__main__":

@@ -62,6 +62,13 @@ func newEngineOperation(use, short, pastTense string, buildRequest requestBuilde
 
 // run sends the operation and prints its result. An operation on a prompt fails if it affects no tokens.
 func (op *engineOperation) run(c *clientCommand, args []string) error {
+	selected, location, err := op.selectEngines(c, args[0])
+	if err != nil {
+		return err
+	}
+	if selected != nil {
+		args = []string{selected.pattern + "/" + defaultLocation} // Each row replaces both parts.
+	}
 	body, err := op.buildRequest(c, args)
 	if err != nil {
 		return err
@@ -93,8 +100,13 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	if !op.wait {
 		query.Set("wait", "false")
 	}
+	path := "/" + c.Name() + "?" + query.Encode()
+	if selected != nil {
+		delete(body, "location")
+		return c.changePinsOnFleet(selected, location, path, body, pastTense)
+	}
 
-	response, err := c.mutate(replica.Engines, http.MethodPost, "/"+c.Name()+"?"+query.Encode(), body)
+	response, err := c.mutate(replica.Engines, http.MethodPost, path, body)
 	err = c.explainWrongPlane(err, replica.Engines, body["instance_id"])
 	result, err := decodeResponse[engineResult](response, err)
 	defer c.printOperationWarnings(operationID, result.Warnings, err) // after the result
@@ -116,6 +128,19 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 			rowf(w, "operation %s is in progress; kvctrld events shows its outcome", result.OperationID)
 		}
 	})
+}
+
+// selectEngines is like selectFleet, for an argument of the form PATTERN[/LOCATION]. Only pin and unpin take one.
+func (op *engineOperation) selectEngines(c *clientCommand, arg string) (_ *selection, location string, _ error) {
+	if !oneOf(c.Name(), "pin", "unpin") {
+		return nil, "", nil
+	}
+	pattern, location := splitPattern(arg)
+	selected, err := c.selectFleet(pattern)
+	if selected != nil && (op.operationID != "" || !op.wait) {
+		err = usageErrorf("--event-id and --wait=false apply to one engine, but %q is a pattern", pattern)
+	}
+	return selected, location, err
 }
 
 // allowForWorkers extends the default --timeout to three worker deadlines, because an operation may wait for admission,

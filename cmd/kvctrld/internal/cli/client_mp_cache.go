@@ -62,14 +62,21 @@ func (c *clientCommand) mutatePromptChunks(path string, extraFields map[string]a
 	return response, err
 }
 
-// newDelete returns the delete command, which deletes a prompt's chunks on one in-process engine or MP server.
+// newDelete returns the delete command, which deletes a prompt's chunks on in-process engines or MP servers.
 func newDelete() *clientCommand {
 	var tier string
 	var force bool
-	c := newClientCommand("delete INSTANCE "+promptUsage, "delete a prompt's chunks from all tiers of an instance",
+	c := newClientCommand("delete INSTANCE "+promptUsage, "delete a prompt's chunks from all tiers of instances",
 		func(c *clientCommand, args []string) error {
 			if _, err := c.readPrompt(); err != nil {
 				return err
+			}
+			selected, err := c.selectFleet(args[0])
+			if err != nil {
+				return err
+			}
+			if selected != nil {
+				return c.deleteOnFleet(selected, tier, force)
 			}
 			isEngine, err := c.isEngine(args[0])
 			switch {
@@ -86,8 +93,10 @@ func newDelete() *clientCommand {
 			}
 			return c.deleteOnEngine(args[0], locations)
 		})
-	c.Long = "Delete removes a prompt's chunks from one instance, including a prefix that other prompts share. " +
+	c.Long = "Delete removes a prompt's chunks from an instance, including a prefix that other prompts share. " +
 		"Pinned chunks stay.\n\n" +
+		"INSTANCE may be a pattern with the wildcards * and ?. Delete then prints a row for each instance and " +
+		"location, and fails if any of them does, or if none has the prompt. A pinned beginning is no failure.\n\n" +
 		"For an in-process engine, it runs kvctrld clear with the prompt on the engine's disk and CPU cache, which " +
 		"needs the plugin kvctrl-lmcache. The prompt stays in vLLM's own cache and in remote stores."
 	c.Flags().StringVar(&tier, "tier", "all",
@@ -101,14 +110,22 @@ func newDelete() *clientCommand {
 func (c *clientCommand) deleteOnServer(serverID, tier string, force bool) error {
 	response, err := c.mutatePromptChunks("/cache/delete",
 		map[string]any{"instance_id": serverID, "tier": strings.ToLower(tier), "force": force})
-	return printResponse(c, response, err, func(w io.Writer, result struct{ Requested, Affected, Skipped int }) {
-		skippedNote := ""
-		if result.Skipped > 0 {
-			skippedNote = fmt.Sprintf("; skipped %d pinned or locked keys (--force deletes those too)", result.Skipped)
-		}
-		rowf(w, "deleted %s of the prompt's %s%s",
-			plural.Count(result.Affected, "key"), plural.Count(result.Requested, "chunk"), skippedNote)
-	})
+	return printResponse(c, response, err, func(w io.Writer, result serverDeletion) { row(w, result) })
+}
+
+// serverDeletion is the response of POST /cache/delete.
+type serverDeletion struct {
+	Requested, Affected, Skipped int
+	Warnings                     []string
+}
+
+func (d serverDeletion) String() string {
+	text := fmt.Sprintf("deleted %s of the prompt's %s",
+		plural.Count(d.Affected, "key"), plural.Count(d.Requested, "chunk"))
+	if d.Skipped > 0 {
+		text += fmt.Sprintf("; skipped %d pinned or locked keys (--force deletes those too)", d.Skipped)
+	}
+	return text
 }
 
 // prefetchStatus is the response of POST /cache/prefetches, which sets ID and Chunks, or of the status route of a

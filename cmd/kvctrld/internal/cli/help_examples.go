@@ -155,6 +155,9 @@ kvctrld move vllm-0 vllm-1 --tokens @prompt.json --copy`,
 # Pin a prompt on one engine for an hour
 kvctrld pin vllm-0 --tokens @prompt.json --ttl 1h
 
+# Pin it on every engine
+kvctrld pin '*' --tokens @prompt.json --ttl 1h
+
 # Pin it on all MP servers until kvctrld unpin
 kvctrld pin --tokens @prompt.json
 
@@ -190,6 +193,9 @@ kvctrld decompress vllm-0 --tokens @prompt.json`,
 
 	"delete": `
 kvctrld delete vllm-0 --tokens @prompt.json
+
+# Delete it on every engine and MP server
+kvctrld delete '*' --tokens @prompt.json
 
 # Delete one tenant's chunks from memory only
 kvctrld delete mp-1 --tokens @prompt.json --salt tenant-a --tier l1`,
