@@ -71,7 +71,7 @@ jobs:
         uses: actions/checkout@v5
         with:
           repository: vllm-project/production-stack
-          ref: a6c01db05f65f556235413ba8dbcfb0c01132fff
+          ref: 405a2fa79992754d31f754c31b1eabb7183a540e
           path: .interop/production-stack-source
           fetch-depth: 0 # Its version comes from the tags.
           persist-credentials: false

@@ -29,8 +29,8 @@ current_request: ContextVar[Counted] = ContextVar("current_request")
 class AbortAwareMonitor(RequestStatsMonitor):
     """Stops counting a request when the task that handles it ends.
 
-    The router's own monitor counts a failed or canceled request forever, so an engine would still look busy long after
-    it has recovered from a crash. It also keeps the times of every request that it has ever seen.
+    Before 0.1.14, the router's own monitor counted a failed or canceled request forever, and kept the times of every
+    request. It still counts one that its client has left until the response's generator is closed.
     """
 
     def on_new_request(self, engine_url: str, request_id: str, timestamp: float) -> None:
