@@ -24,11 +24,9 @@ var bodyClear = slices.Concat(rest.Schema{
 }, scopeFields)
 
 func (s *Server) clearRoute() replica.Route {
-	route := s.commandRoute("/clear", registry.CommandClear, bodyClear, "Remove one prompt or all chunks from an "+
+	return s.commandRoute("/clear", registry.CommandClear, bodyClear, "Remove one prompt or all chunks from an "+
 		"instance's location; a prompt or a disk needs the engine plugin, without which a clear can make a busy "+
 		"engine give wrong answers")
-	route.NewField = "tokens"
-	return route
 }
 
 // checkClearFields checks that the body of a clear has either a prompt, or nothing that would describe one.

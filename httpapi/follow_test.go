@@ -41,20 +41,14 @@ type commandFleet struct {
 	messages []string                 // the beginning of each request
 }
 
-// The ways in which a command reaches the leader. In a mixed cluster, one side does not know the header Kvctrl-Follow.
-var commandPaths = []string{"leader", "follower", "mixed versions"}
+// The ways in which a command reaches the leader.
+var commandPaths = []string{"leader", "follower"}
 
 // onEveryPath runs a test in virtual time for each of commandPaths. r is the replica that serves the client.
 func onEveryPath(t *testing.T, test func(t *testing.T, f *commandFleet, r *rig)) {
 	for _, path := range commandPaths {
 		runInVirtualTime(t, path, func(t *testing.T) {
 			f := newCommandFleet(t)
-			if path == "mixed versions" {
-				f.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
-					req.Header.Del("Kvctrl-Follow")
-					return f.sendToLeader(req)
-				})
-			}
 			if path == "leader" {
 				test(t, f, f.rigs[0])
 			} else {

@@ -96,7 +96,7 @@ func (c *oldCluster) wantRefusedUpgrade(replicas ...*Replica) {
 		if err := r.awaitReady(); !errors.Is(err, errExited) {
 			c.t.Fatalf("got %v, want the replica to exit before it is ready", err)
 		}
-		wantFailure(c.t, r, "allows only level 12", "upgrade to 0.15 first")
+		wantFailure(c.t, r, "allows only level 12", "upgrade one release at a time")
 	}
 	if after := formats(); !slices.Equal(after, before) {
 		c.t.Errorf("got the directory formats %q, want %q as before", after, before)
@@ -120,9 +120,9 @@ func TestUpgrade_FromOldLevels(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	today, previous, old := Binary(t), Released(t, previousRelease), Released(t, release013)
 
-	t.Run("the previous release holds level 12", func(t *testing.T) {
+	t.Run("0.15 holds level 12", func(t *testing.T) {
 		t.Parallel()
-		c := startOldCluster(t, previousRelease, registry.Level12)
+		c := startOldCluster(t, release015, registry.Level12)
 		first := c.Followers()[0]
 		c.wantRefusedUpgrade(first)
 		c.wantWhole(registry.Level12)
@@ -130,9 +130,12 @@ func TestUpgrade_FromOldLevels(t *testing.T) {
 		c.wantWhole(registry.Level12)
 
 		for _, r := range c.LeaderLast() {
-			c.restartWith(r, previous, nil)
+			c.restartWith(r, Released(t, release015), nil)
 		}
 		c.awaitLevel(registry.BaseLevel)
+		for _, r := range c.LeaderLast() {
+			c.restartWith(r, previous, nil)
+		}
 		for _, r := range c.LeaderLast() {
 			c.restartWith(r, today, holdAt(registry.Level12)) // A leftover setting has no effect.
 		}
@@ -167,7 +170,7 @@ func TestUpgrade_FromOldLevels(t *testing.T) {
 
 	t.Run("level 5, all at once", func(t *testing.T) {
 		t.Parallel()
-		c := startOldCluster(t, previousRelease, registry.Level5)
+		c := startOldCluster(t, release015, registry.Level5)
 		c.terminate(c.replicas...)
 		c.relaunch(today, nil, c.replicas...)
 		c.wantWhole(registry.NewestLevel)
@@ -186,7 +189,7 @@ func TestUpgrade_FromOldLevels(t *testing.T) {
 
 	t.Run("level 5, with one replica dead", func(t *testing.T) {
 		t.Parallel()
-		c := startOldCluster(t, previousRelease, registry.Level5)
+		c := startOldCluster(t, release015, registry.Level5)
 		dead, others := c.Roles()
 		dead.Kill()
 		c.terminate(others...)

@@ -47,7 +47,7 @@ type Description struct {
 	WasMember bool `json:"was_member"`
 	// NoVote is true if the replica joins as a non-voter. Such a replica does not count toward a bootstrap.
 	NoVote bool `json:"no_vote,omitempty"`
-	// Unauthenticated is true if the replica's clients need no credentials. Releases before 0.16 omit the field.
+	// Unauthenticated is true if the replica's clients need no credentials.
 	Unauthenticated bool `json:"unauthenticated,omitempty"`
 	// Sees lists the node IDs of the empty replicas that the replica's last discovery found.
 	Sees []string `json:"sees"`

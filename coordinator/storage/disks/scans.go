@@ -71,7 +71,7 @@ func (s Scans) Target(instance, adapter, dir string, paths map[string][]string) 
 	target := diskscan.Target{
 		Adapter: adapter, Shared: pool.Instance == "", IP: server.IP, HTTPPort: server.HTTPPort,
 		BasePath: joinPaths(paths[adapter]), Losses: s.Directory.RepairState().Losses, Processes: s.processes(pool),
-		Servers: len(s.Directory.MountingServers(pool)), StoreIDs: true,
+		Servers: len(s.Directory.MountingServers(pool)),
 	}
 	own := pools.Record(s.Directory, instance, pool)
 	target.AwaitsID = !own.Observed || own.Registration != server.RegistrationID

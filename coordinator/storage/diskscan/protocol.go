@@ -28,8 +28,6 @@ type Target struct {
 	Processes int64 `json:"processes"`
 	// Servers is the number of those processes.
 	Servers int `json:"servers,omitempty"`
-	// StoreIDs is always true. Agents of 0.15 read it.
-	StoreIDs bool `json:"store_ids,omitempty"`
 	// ConfirmedID is the ID of the directory that an earlier scan has confirmed as the server's, or "".
 	ConfirmedID string `json:"confirmed_store_id,omitempty"`
 	// AwaitsID is true if no scan has reported an ID since the server registered.

@@ -47,7 +47,7 @@ type poolList struct {
 		Shared    bool                `json:"shared"`
 		Instances []string            `json:"instance_ids"`
 		Locations []string            `json:"locations"`
-		Complete  *bool               `json:"complete"` // nil before 0.6.0
+		Complete  bool                `json:"complete"`
 		Used      int64               `json:"used_bytes"`
 		Keys      int64               `json:"keys"`
 		Limit     int64               `json:"limit_bytes"`
@@ -81,7 +81,7 @@ func printPools(w io.Writer, list poolList) {
 	}
 	var incomplete []string
 	for _, pool := range list.Pools {
-		if pool.Limit > 0 && pool.Complete != nil && !*pool.Complete {
+		if pool.Limit > 0 && !pool.Complete {
 			incomplete = append(incomplete, pool.Name)
 		}
 	}
