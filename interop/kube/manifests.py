@@ -17,7 +17,7 @@ CHART = "deploy/helm/kvctrl"
 KUSTOMIZE_BASE = "deploy/kubernetes"
 RECIPE = "deploy/kubernetes/lmcache-operator"
 RESTRICTED_NAMESPACE = "restricted"
-RELEASED_COMMIT = "d16c42c7"  # version 0.15.0
+RELEASED_COMMIT = "2792f427"  # version 0.16.0
 TIMEOUT_SECONDS = 120
 
 CUSTOM_RESOURCES = {

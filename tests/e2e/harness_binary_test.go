@@ -60,16 +60,21 @@ func build() {
 	if raceEnabled {
 		flags = append(flags, "-race")
 	}
-	built.err = goBuild(root, path, flags...)
+	built.err = runBuild(goBuild(root, path, flags...))
 	if built.err == nil {
 		built.path = path
 	}
 }
 
-// goBuild builds the kvctrld of a source tree.
-func goBuild(root, path string, flags ...string) error {
+// goBuild returns the command that builds the kvctrld of a source tree.
+func goBuild(root, path string, flags ...string) *exec.Cmd {
 	cmd := exec.Command("go", append(append([]string{"build", "-o", path}, flags...), "./cmd/kvctrld")...)
 	cmd.Dir = root
+	return cmd
+}
+
+// runBuild runs a command, and includes its output in the error.
+func runBuild(cmd *exec.Cmd) error {
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w\n%s", err, out)
 	}

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 )
@@ -14,7 +15,8 @@ import (
 const (
 	release06       = "09fe55def415"
 	release013      = "bb52c77ac134" // the last one below the base level
-	previousRelease = "d16c42c79939" // 0.15.0
+	release015      = "d16c42c79939" // the last one that serves below the base level
+	previousRelease = "2792f427ff24" // 0.16.0
 )
 
 // previousLevel is the newest format level of previousRelease.
@@ -26,9 +28,10 @@ var releases struct {
 	built map[string]string // path by commit
 }
 
-// Released builds the kvctrld of an earlier commit, once for all tests of the process, and returns the path. It skips
-// the test where the checkout does not have that commit. If the directory in RELEASED_BINARIES has the file
-// kvctrld-COMMIT, it returns that instead.
+// Released builds the kvctrld of an earlier commit, once for all tests of the process, and returns the path. It uses
+// that commit's version of Go, because the standard library can change what a replica computes. It skips the test
+// where the checkout does not have that commit. If the directory in RELEASED_BINARIES has the file kvctrld-COMMIT, it
+// returns that instead.
 func Released(t testing.TB, commit string) string {
 	t.Helper()
 	if dir := os.Getenv("RELEASED_BINARIES"); dir != "" && exists(filepath.Join(dir, "kvctrld-"+commit)) {
@@ -52,17 +55,36 @@ func Released(t testing.TB, commit string) string {
 	if err := extract(root, commit, source); err != nil {
 		t.Fatal(err)
 	}
+	toolchain, err := toolchainOf(source)
+	if err != nil {
+		t.Fatalf("commit %s: %v", commit, err)
+	}
 	// -trimpath lets Go's build cache serve later builds from other directories. The extracted
 	// tree has no repository to take a version from.
-	err = goBuild(source, path, "-trimpath", "-buildvcs=false", "-ldflags", "-w -X main.version="+commit)
-	if err != nil {
-		t.Fatalf("build kvctrld of commit %s: %v", commit, err)
+	cmd := goBuild(source, path, "-trimpath", "-buildvcs=false", "-ldflags", "-w -X main.version="+commit)
+	cmd.Env = append(os.Environ(), "GOTOOLCHAIN="+toolchain) // Go downloads it if necessary.
+	if err := runBuild(cmd); err != nil {
+		t.Fatalf("build kvctrld of commit %s with %s: %v", commit, toolchain, err)
 	}
 	if releases.built == nil {
 		releases.built = map[string]string{}
 	}
 	releases.built[commit] = path
 	return path
+}
+
+// toolchainOf returns the toolchain that the go.mod of a source tree names, such as "go1.27.5".
+func toolchainOf(root string) (string, error) {
+	module, err := os.ReadFile(filepath.Join(root, "go.mod"))
+	if err != nil {
+		return "", err
+	}
+	for line := range strings.Lines(string(module)) {
+		if name, ok := strings.CutPrefix(line, "toolchain "); ok {
+			return strings.TrimSpace(name), nil
+		}
+	}
+	return "", errors.New("go.mod names no toolchain")
 }
 
 // skipUnlessRequired skips a test that this machine cannot run. With REQUIRE_TOOLS=1, as in CI, the test fails instead.

@@ -89,10 +89,6 @@ func TestReleased_Flags(t *testing.T) {
 	}
 }
 
-// removedSchemas matches the differences from the previous release that the changelog announces.
-var removedSchemas = regexp.MustCompile(`/properties/(pins_stale|sightings|confirmed) is gone$|` +
-	`/storage/scan/.*/step/enum no longer has (witnesses|sightings)$`)
-
 // TestReleased_REST checks that every released route, parameter and field still exists, with the same type.
 func TestReleased_REST(t *testing.T) {
 	t.Parallel()
@@ -100,9 +96,7 @@ func TestReleased_REST(t *testing.T) {
 		now := parse(t, text(t, r, "/openapi.json"))
 		for release, then := range released(t, "openapi"+kind+".json.gz") {
 			for _, m := range incompatibleChanges("", parse(t, then), now) {
-				if !removedSchemas.MatchString(m) {
-					t.Errorf("since %s: %s", release, m)
-				}
+				t.Errorf("since %s: %s", release, m)
 			}
 		}
 	})

@@ -67,7 +67,7 @@ func TestUpgrade_RestoreSendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 	testutil.SkipUnlessLong(t)
 	for _, level := range []int{registry.Level2, registry.Level3} {
 		t.Run(fmt.Sprint("level ", level), func(t *testing.T) {
-			restoreBothWays(t, Released(t, previousRelease), level)
+			restoreBothWays(t, Released(t, release015), level)
 		})
 	}
 }

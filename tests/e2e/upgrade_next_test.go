@@ -98,7 +98,7 @@ func nextRelease(t *testing.T) string {
 		err = os.WriteFile(file, text, 0o600)
 	}
 	if err == nil {
-		err = goBuild(root, binary, "-overlay", file)
+		err = runBuild(goBuild(root, binary, "-overlay", file))
 	}
 	if err != nil {
 		t.Fatalf("build the next release: %v", err)

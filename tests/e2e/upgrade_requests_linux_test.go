@@ -13,14 +13,9 @@ import (
 
 // These tests stand where users do: behind the load balancer, with clients that never retry.
 
-// rollForward upgrades a cluster of the previous release, and calls settle after each restart. As the manual says, the
-// leader hands over first, because 0.15 interrupts slow commands when it stops.
+// rollForward upgrades a cluster of the previous release, and calls settle after each restart.
 func rollForward(t *testing.T, c *Cluster, settle func()) {
 	for _, r := range c.LeaderLast() {
-		if r == c.Leader() {
-			c.mustPost(r, http.StatusOK, "/admin/transfer", struct{}{})
-			c.Await()
-		}
 		c.restartWith(r, Binary(t), nil)
 		settle()
 	}
@@ -85,10 +80,6 @@ func TestUpgrade_ControllerBehindTheBalancer(t *testing.T) {
 	rollback := load.takeResults()
 	t.Logf("commands: %v in the upgrade, %v in the rollback", upgrade, rollback)
 
-	// 0.15 closes its port before the load balancer notices, so a command in transit can lose its connection.
-	if upgrade["replica_lost"] <= balancerEngines {
-		delete(upgrade, "replica_lost")
-	}
 	for name, results := range map[string]map[string]int{"upgrade": upgrade, "rollback": rollback} {
 		for code, n := range results {
 			if code != "ok" {
