@@ -136,7 +136,7 @@ func TestAccess_CrossOriginRequests(t *testing.T) {
 }
 
 // TestAccess_DNSRebinding tests that a server without authentication accepts a browser's writes only from origins that
-// an attacker cannot point at it. Reads are accepted from any origin.
+// an attacker cannot point at it. TestHosts_Clients covers the Host header.
 func TestAccess_DNSRebinding(t *testing.T) {
 	open := newRig(t, func(o *Options) { o.PageNames = []string{"kv.example", ""} })
 	secured := newRig(t, withTokens(t))
@@ -156,7 +156,7 @@ func TestAccess_DNSRebinding(t *testing.T) {
 		"http://[fd00::1]:9000":         true,
 	} {
 		t.Run("origin="+origin, func(t *testing.T) {
-			headers := []string{"Origin", origin, "Host", "evil.example:9000", "Content-Type", "application/json"}
+			headers := []string{"Origin", origin, "Content-Type", "application/json"}
 			for _, path := range []string{"/clear", "/pin"} {
 				if w := open.send("POST", path, "{", headers...); trusted {
 					wantResponse(t, w, 422) // The request has reached the JSON parser.

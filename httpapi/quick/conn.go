@@ -25,6 +25,7 @@ type fastConn struct {
 	in       *bufio.Reader
 	idle     atomic.Bool // true while the connection waits for a request
 	closing  bool        // the last response had "Connection: close", or could not be sent
+	host     string      // the last Host header that the listener has accepted
 
 	remainder io.LimitedReader // reads the unbuffered remainder of a request body
 	body      rest.CountedBody // wraps remainder, and counts it toward the limit for all bodies
@@ -81,11 +82,17 @@ func (c *fastConn) serve(timeout time.Duration, blank int) (handOff bool) {
 	}
 }
 
-// admit reports whether the fast path may serve an eligible request: its body is small enough, its route accepts the
-// client, and the server is not stopping. After true, the caller must call handle.
+// admit reports whether the fast path may serve an eligible request: its body is small enough, its host and its
+// client are accepted, and the server is not stopping. After true, the caller must call handle.
 func (c *fastConn) admit(h *requestHead) bool {
 	if int64(h.bodyBytes) > min(rest.KeepBody, c.server.MaxBody) {
 		return false
+	}
+	if string(h.host) != c.host {
+		if !c.listener.acceptsHost(string(h.host)) {
+			return false
+		}
+		c.host = string(h.host)
 	}
 	return c.listener.routes[h.route].May(string(h.authorization), string(h.apiKey)) && c.server.Requests.Enter()
 }

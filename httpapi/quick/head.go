@@ -14,9 +14,8 @@ type requestHead struct {
 	route                int // index in Listener.routes
 	headBytes, bodyBytes int
 	contentType          string
-	// authorization and apiKey are the values of the Authorization and access.HeaderKey headers. They point into the
-	// read buffer.
-	authorization, apiKey []byte
+	// These are the values of the Host, Authorization and access.HeaderKey headers. They point into the read buffer.
+	host, authorization, apiKey []byte
 }
 
 // contentTypes are the content types that the fast path accepts. The first is the default.
@@ -31,7 +30,7 @@ func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
 		return h, false
 	}
 	h.contentType = contentTypes[0]
-	var hasHost, hasType bool
+	var hasType bool
 	for h.headBytes = len(requestLines[h.route]); ; {
 		end := bytes.IndexByte(b[h.headBytes:], '\n')
 		if end < 1 || b[h.headBytes+end-1] != '\r' {
@@ -40,7 +39,7 @@ func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
 		line := b[h.headBytes : h.headBytes+end-1]
 		h.headBytes += end + 1
 		if len(line) == 0 {
-			return h, hasHost && h.bodyBytes > 0
+			return h, h.host != nil && h.bodyBytes > 0
 		}
 		name, value, ok := parseHeaderLine(line)
 		if !ok {
@@ -48,8 +47,8 @@ func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
 		}
 		switch {
 		case equalFold(name, "host"):
-			ok = !hasHost && isSimpleHost(value)
-			hasHost = true
+			ok = h.host == nil && isSimpleHost(value)
+			h.host = value
 		case equalFold(name, "content-length"):
 			first := h.bodyBytes == 0
 			h.bodyBytes = parseContentLength(value)

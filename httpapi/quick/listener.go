@@ -36,6 +36,7 @@ type Listener struct {
 	net.Listener // the underlying TCP or TLS listener
 	server       *rest.Server
 	routes       []Route
+	acceptsHost  func(string) bool
 	requestLines []string               // the HTTP request line of each route
 	observers    []rest.RequestObserver // the request metrics of each route
 	conns        inflight.Gate          // tracks the accept loop and all fastConns
@@ -52,9 +53,10 @@ type acceptResult struct {
 	err  error
 }
 
-// New returns a Listener that serves routes on the connections of l.
-func New(l net.Listener, s *rest.Server, routes []Route) *Listener {
-	q := &Listener{Listener: l, server: s, routes: routes, handoffs: make(chan acceptResult),
+// New returns a Listener that serves routes on the connections of l. A request falls back to net/http unless
+// acceptsHost is true for its Host header.
+func New(l net.Listener, s *rest.Server, routes []Route, acceptsHost func(string) bool) *Listener {
+	q := &Listener{Listener: l, server: s, routes: routes, acceptsHost: acceptsHost, handoffs: make(chan acceptResult),
 		closed: make(chan struct{}), turnstile: admission.NewTurnstile()}
 	for _, r := range routes {
 		q.requestLines = append(q.requestLines, "POST "+r.Path+" HTTP/1.1\r\n")

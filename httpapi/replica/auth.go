@@ -126,11 +126,8 @@ func (s *Server) authorize(rt Route) rest.Handler {
 		if !permits(caller) {
 			return forbidden(caller, role)
 		}
-		// DNS rebinding is possible only without authentication and without TLS.
-		unprotected := s.opts.Access == nil && r.TLS == nil
-		if role > access.Read && unprotected && rest.IsWriteFromUntrustedHost(r, s.PageNames) {
-			return &rest.Problem{Code: codeForbidden, Detail: "without API tokens, the web UI can send write " +
-				"requests only from known host names; add this host name to --page-names"}
+		if err := s.checkHost(r, role); err != nil {
+			return err
 		}
 		if rateLimited {
 			if wait := s.opts.Pace.Wait(clientName(caller, r), time.Now()); wait > 0 {

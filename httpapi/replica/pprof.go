@@ -2,11 +2,8 @@ package replica
 
 import (
 	"context"
-	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
-	"slices"
 	"strconv"
 	"time"
 
@@ -19,13 +16,6 @@ import (
 
 // maxProfileSeconds limits the duration of a CPU profile, an execution trace or a delta profile.
 const maxProfileSeconds = 120
-
-// proxyHeaders are the request headers by which a reverse proxy reveals itself.
-var proxyHeaders = []string{"Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip"}
-
-func hasProxyHeader(r *http.Request) bool {
-	return slices.ContainsFunc(proxyHeaders, func(name string) bool { return len(r.Header.Values(name)) > 0 })
-}
 
 // profileRoutes returns the routes of Options.Profiler. They are not part of the OpenAPI document, because their
 // format is defined by the Go toolchain.
@@ -78,12 +68,7 @@ func (s *Server) serveProfile(w http.ResponseWriter, r *http.Request) error {
 // isDirectLoopbackRequest reports whether a request comes from this machine without passing a proxy. The Host header
 // must be a loopback name too, which excludes DNS rebinding and proxies that only preserve the client's Host.
 func isDirectLoopbackRequest(r *http.Request) bool {
-	if hasProxyHeader(r) {
-		return false
-	}
-	clientHost, _, _ := net.SplitHostPort(r.RemoteAddr)
-	client, err := netip.ParseAddr(clientHost)
-	if err != nil || !client.Unmap().IsLoopback() {
+	if !isDirectLocalClient(r) {
 		return false
 	}
 	requestedHost := (&url.URL{Host: r.Host}).Hostname()

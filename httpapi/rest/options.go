@@ -46,8 +46,7 @@ type Options struct {
 	// TLSServerCA is the file with which the replicas verify each other's TLSCert. The server only watches its expiry.
 	TLSServerCA string
 
-	// PageNames are the host names under which browsers may send write requests without an API token. See
-	// IsWriteFromUntrustedHost.
+	// PageNames are further host names that a server without authentication trusts. See IsTrustedHost.
 	PageNames []string
 
 	// MaxBody is the largest size of a body in bytes (32 MiB); larger ones get 413.

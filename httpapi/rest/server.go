@@ -146,6 +146,15 @@ func (s *Server) Addr() string {
 	return s.listener.Addr().String()
 }
 
+// ListensOnLoopback reports whether only this machine can connect to the server. It is false before Listen.
+func (s *Server) ListensOnLoopback() bool {
+	if s.listener == nil {
+		return false
+	}
+	addr, ok := s.listener.Addr().(*net.TCPAddr)
+	return ok && addr.IP.IsLoopback()
+}
+
 // Serve handles requests until ctx is canceled, and then calls Close with a timeout of DrainTimeout. The error is
 // nil unless the listener failed.
 func (s *Server) Serve(ctx context.Context) error {

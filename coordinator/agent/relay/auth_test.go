@@ -161,3 +161,22 @@ func TestAuth_FollowsAClusterThatEnablesAuthentication(t *testing.T) {
 		})
 	}
 }
+
+// A page that has pointed its name at the relay must not read with the MP server's key.
+func TestRelay_RejectsPagesOfUnknownHosts(t *testing.T) {
+	r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{"a": respondsWith(200, "{}")}}, Options{})
+	defer r.replicas.close()
+	for _, tt := range []struct {
+		host, language string
+		want           int
+	}{{"evil.example:9300", "en", 403}, {"localhost:9300", "en", 200}, {"node.example:9300", "", 200}} {
+		req, w := httptest.NewRequestWithContext(t.Context(), "GET", "/instances", nil), httptest.NewRecorder()
+		req.Host = tt.host
+		if tt.language != "" {
+			req.Header.Set("Accept-Language", tt.language)
+		}
+		if r.handler().ServeHTTP(w, req); w.Code != tt.want {
+			t.Errorf("%+v: got %d %s", tt, w.Code, w.Body)
+		}
+	}
+}

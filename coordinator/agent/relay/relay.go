@@ -229,10 +229,11 @@ func (r *Relay) handler() http.Handler {
 		case slices.Contains(req.Header.Values(headerRelay), r.replicas.id):
 			writeJSON(w, http.StatusLoopDetected,
 				errorResponse{Detail: "the relay is its own coordinator", Code: "no_coordinator"})
-		case rest.IsCrossOriginWrite(req) || rest.IsWriteFromUntrustedHost(req, nil):
+		case rest.IsCrossOriginWrite(req) || rest.IsWriteFromUntrustedPage(req, nil),
+			rest.IsFromPlainPage(req) && !rest.IsTrustedHost(req.Context(), req.Host, nil):
 			// Block CSRF and DNS rebinding: a web page could otherwise use the MP server's API key.
 			writeJSON(w, http.StatusForbidden,
-				errorResponse{Detail: "the relay does not accept write requests from browsers", Code: "forbidden"})
+				errorResponse{Detail: "the relay does not accept requests from web pages", Code: "forbidden"})
 		case req.URL.Path == "/events" && req.Method == http.MethodPost:
 			r.handleEvents(w, req)
 		case req.URL.Path == "/relay/healthz":

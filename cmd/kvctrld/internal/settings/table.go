@@ -159,19 +159,19 @@ func accessSettings(c *Config) Group {
 			"rate limit per client for requests that need the operate or admin role, in requests per second; 0 "+
 				"disables the limit. Clients are identified by API token, or else by IP "+
 				"address", satisfies("0 or more", func(v float64) bool { return v >= 0 })),
-		setting(&a.PageNames, "page-names", nil, "", "comma-separated additional host names, such as a proxy's, from "+
-			"which the web UI may send write requests when authentication is off. Names without a dot and the hosts "+
-			"in --join, --advertise-url and --advertise-host are always allowed", values.Each(values.ParseHost)),
+		setting(&a.PageNames, "page-names", nil, "", "comma-separated additional host names, such as a proxy's, "+
+			"under which browsers and local clients may reach a replica without authentication. Names without a dot "+
+			"and the hosts in /etc/hosts, --join, --advertise-url and --advertise-host are always allowed", values.Each(values.ParseHost)),
 	}}
 }
 
-// PageNames returns the host names under which a browser may open the web UI and send write requests.
+// PageNames returns the configured host names under which clients reach this replica.
 func (c Config) PageNames() []string {
 	host, _, err := net.SplitHostPort(c.AdvertiseHost)
 	if err != nil {
 		host = c.AdvertiseHost
 	}
-	names := append([]string{host, values.HostOfURL(c.AdvertiseURL)}, c.Access.PageNames...)
+	names := append([]string{host, c.Host, values.HostOfURL(c.AdvertiseURL)}, c.Access.PageNames...)
 	for _, url := range c.Join {
 		names = append(names, values.HostOfURL(url))
 	}
