@@ -17,7 +17,7 @@ sed "/^image:/,/^[a-z]/s|^  repository:.*|  repository: $image|" deploy/helm/kvc
 helm package "$dir/kvctrl" --version "$version" --app-version "$version" --destination "$dir"
 
 package=$dir/kvctrl-$version.tgz
-helm template "$package" | grep -qF "$image:$version" || {
+helm template "$package" --set networkPolicy.enabled=false | grep -qF "$image:$version" || {
 	echo "error: the packaged chart does not use the image $image:$version" >&2
 	exit 1
 }

@@ -172,7 +172,7 @@ jobs:
           ### Container image and Helm chart
 
           - Image for amd64 and arm64: \`$REGISTRY/kvctrld:$VERSION\`
-          - Chart: \`helm install kvctrl oci://$REGISTRY/charts/kvctrl --version $VERSION\`
+          - Chart: \`helm install kvctrl oci://$REGISTRY/charts/kvctrl --version $VERSION -f kvctrl-values.yaml\`
           END
           gh release create "$GITHUB_REF_NAME" dist/* --repo "$GITHUB_REPOSITORY" --verify-tag \
             --title "kvctrl $VERSION" --notes-file notes.md --prerelease="$PRERELEASE"

@@ -12,11 +12,13 @@ resources:
   - kvctrl.yaml
   # - servicemonitor.yaml # requires the Prometheus Operator
 
+# No client can connect until you add the first of these components, or a NetworkPolicy of your own.
 # components:
-#   - tokens    # enables authentication; see tokens/kustomization.yaml
-#   - backups   # schedules backups on a second volume of each replica
-#   - l2-limit  # limits the MP servers' L2 storage; set the size in l2-limit/kustomization.yaml
-#   - openshift # lets OpenShift assign the pods' user ID
+#   - network-policy # admits all pods of the namespace as clients
+#   - tokens         # enables authentication; see tokens/kustomization.yaml
+#   - backups        # schedules backups on a second volume of each replica
+#   - l2-limit       # limits the MP servers' L2 storage; set the size in l2-limit/kustomization.yaml
+#   - openshift      # lets OpenShift assign the pods' user ID
 
 # To add a second cluster to a namespace, give the new cluster a name prefix and its own value of
 # the "app" label. With an additional label instead, the first cluster would select the new pods too.

@@ -151,7 +151,7 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: kvctrl}}
 ---
-# Allows only the replicas to connect to the Raft port, which API tokens do not protect.
+# Admits only the replicas. The component network-policy, or a policy of your own, admits the clients.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: kvctrl}
@@ -162,9 +162,6 @@ spec:
     # Replicas connect to each other's Raft port and REST port.
     - from: [{podSelector: {matchLabels: {app: kvctrl}}}]
       ports: [{port: 9400}, {port: 9000}]
-    # Clients connect to all other ports. The usual ones are listed for network plugins that ignore endPort.
-    - ports: [{port: 8082}, {port: 8300}, {port: 8400}, {port: 9000}, {port: 9001}, {port: 9300},
-        {port: 1, endPort: 9399}, {port: 9401, endPort: 65535}]
 ---
 # Maps MP servers to the engine pods that routers address: all ready pods that match the
 # selector and run on the same node as the server.

@@ -37,6 +37,7 @@ KINDS_WITH_SELECTORS = (
 IGNORED_FIELDS = {"metadata", "status", "selector", "matchLabels", "clusterIPs", "image", "imagePullPolicy", "command",
                   "env", "enableServiceLinks", "volumes", "volumeMounts"}
 POD_MAP = {"kubernetes": {"selector": "app=vllm", "port": 8000}}
+NAMED_CLIENTS = {"networkPolicy": {"clients": [{"podSelector": {}}]}}
 
 # Sets of chart values. Each is rendered as a release with the name of its key.
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -62,10 +63,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     },
     "own-firewall": {"auth": {"existingSecret": "tokens"}, "networkPolicy": {"enabled": False}, "config": {"trustPeerNetwork": True}},
     "secure": {"auth": {"existingSecret": "tokens"}, "tls": {"existingSecret": "tls"}, "networkPolicy": {"enabled": False}},
-    "network-clients": {
-        "networkPolicy": {"clients": [{"podSelector": {}}]},
-        "service": {"kvEventPorts": [5601]},
-    },
+    "event-ports": {"service": {"kvEventPorts": [5601]}},
     "mp-only": {"inProcess": {"enabled": False}},
     "external": {
         "auth": {"existingSecret": "tokens"},
@@ -134,7 +132,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "auth": {"existingSecret": "tokens"},
         "config": {"auth-file": None},
         "rbac": {"create": None},
-        "networkPolicy": {"enabled": None},
+        "networkPolicy": {"enabled": None, "clients": [{"podSelector": {}}]},
         "preStopDelaySeconds": None,
         "image": {"pullPolicy": None},
         "serviceMonitor": {"enabled": True, "interval": None},
@@ -169,7 +167,9 @@ class Manifests:
         self.released_chart = extract_released_chart(self._root, self._overlays)
 
     def render(self, release: str, values: dict[str, Any], chart: str = CHART, namespace: str = RESTRICTED_NAMESPACE) -> str:
-        return self._api.run("helm", "template", release, chart, "--namespace", namespace, "--values=-", stdin=json.dumps(values))
+        """Renders a release, whose clients are the namespace unless the values have a networkPolicy."""
+        stdin = json.dumps({**NAMED_CLIENTS, **values})
+        return self._api.run("helm", "template", release, chart, "--namespace", namespace, "--values=-", stdin=stdin)
 
     def render_error(self, values: dict[str, Any], chart: str = CHART) -> str:
         """Returns Helm's error for the values, or an empty string."""
@@ -191,10 +191,10 @@ class Manifests:
             json.dump({"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": dependencies}, file)
         return directory
 
-    def dry_run(self, manifests: str) -> list[Resource]:
+    def dry_run(self, manifests: str, warnings_as_errors: bool = True) -> list[Resource]:
         """Returns the resources as the API server would store them. Unknown fields and Pod Security warnings are errors."""
-        output = self._api.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors",
-                               "--output=json", "--filename=-", stdin=manifests)
+        output = self._api.run("kubectl", "create", "--dry-run=server", "--validate=strict",
+                               f"--warnings-as-errors={warnings_as_errors}", "--output=json", "--filename=-", stdin=manifests)
         # kubectl prints a sequence of indented JSON objects, whose outer braces are on lines of their own.
         return [json.loads(text) for text in re.findall(r"(?ms)^\{$.*?^\}$", output)]
 
@@ -231,8 +231,8 @@ class Manifests:
             return str(error)
         return ""
 
-    def kustomize(self, name: str, overlay: str) -> str:
-        """Renders an overlay, in which ../kubernetes is the base, with the optional ServiceMonitor and tokens."""
+    def kustomize(self, name: str, overlay: str, components: Iterable[str] = ("network-policy", "tokens")) -> str:
+        """Renders an overlay, in which ../kubernetes is the base, with the optional ServiceMonitor and components."""
         directory = os.path.join(self._overlays, name)
         os.makedirs(directory)
         shutil.copy(os.path.join(self._root, KUSTOMIZE_BASE, "servicemonitor.yaml"), directory)
@@ -240,7 +240,7 @@ class Manifests:
         with open(os.path.join(directory, "kustomization.yaml"), "w") as file:
             file.write(f"{overlay}\n"
                        f"namespace: {RESTRICTED_NAMESPACE}\n"
-                       "components: [../kubernetes/network-policy, ../kubernetes/tokens]\n")
+                       f"components: {[f'../kubernetes/{component}' for component in components]}\n")
         return self._api.run("kubectl", "kustomize", directory)
 
     def selector_errors(self, installations: list[str]) -> list[str]:
@@ -274,6 +274,8 @@ class Manifests:
         selectors = [resource["spec"]["selector"]] if plural == "services" else match_labels(resource["spec"])
         errors = []
         for labels in selectors:
+            if labels.get("app.kubernetes.io/name", "").endswith("-test"):  # The pod of helm test is not running.
+                continue
             got = sorted(match["metadata"]["name"] for match in self._list("/api/v1", target, labels))
             if got != want:
                 errors.append(f"{plural}/{resource['metadata']['name']} selects {got}, want {want}")

@@ -264,6 +264,8 @@ def _(fixture: FleetFixture) -> Any:
     text = re.sub("REGISTRY/.*", "localhost/kvctrld:test", patch.read_text())
     text = re.sub("#(disk|keys) ", "", text)  # Uncomment the optional lines.
     patch.write_text(text)
+    policy = fixture.clone / RECIPE / "network-policy.yaml"
+    policy.write_text(re.sub('"REPLACE WITH.*"', "vllm", policy.read_text()))
     fixture.api.shell(documented("engine-patch-agent.yaml"))
     fixture.api.shell(documented("restartedAt"))
     fixture.reconcile_engine()

@@ -9,14 +9,19 @@ import json
 import os
 import re
 import subprocess
+import sys
+import tempfile
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from kube.api import NAMESPACE_PATH, Resource
 from kube.fixture_manifests import ManifestsFixture
-from kube.manifests import CHART, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, find, match_labels, normalize
+from kube.manifests import (CHART, NAMED_CLIENTS, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, find,
+                            match_labels, normalize)
 from kube.manual import documented
 from kube.operator import build_daemon_set
+from kube.policies import Client, open_ports
 from script import Script
 
 STEPS = Script()
@@ -25,6 +30,8 @@ step = STEPS.step
 HOOK_PATH = "/etc/kvctrl-drain-hook/drain-hook.py"
 HOOK = ["python3", HOOK_PATH]
 L2 = {"limit": "200GiB"}
+SECURE = {"auth": {"existingSecret": "tokens"}, "tls": {"existingSecret": "tls"}}
+SET_CLIENTS = "--set-json=networkPolicy.clients=" + json.dumps(NAMED_CLIENTS["networkPolicy"]["clients"])
 SEED = {"name": "PYTHONHASHSEED", "value": "7"}
 SHARED_DIRECTORY = '{"type": "fs", "base_path": "/mnt/shared", "shared": true}'
 
@@ -50,7 +57,7 @@ def _(fixture: ManifestsFixture) -> Any:
 @step("options", "the chart with each option under the restricted Pod Security level",
       {"rejected": {}, "unrestricted pod rejected": True})
 def _(fixture: ManifestsFixture) -> Any:
-    fixture.api.run("helm", "lint", "--strict", CHART)
+    fixture.api.run("helm", "lint", "--strict", CHART, "--set=networkPolicy.enabled=false")
     fixture.manifests.submit_options()
     unrestricted = {"containers": [{"name": "root", "image": "kvctrld"}]}
     return {"rejected": fixture.manifests.pod_rejections(),
@@ -79,18 +86,15 @@ def _(fixture: ManifestsFixture) -> Any:
         return dict(option(release, "StatefulSet")["spec"]["template"])
 
     def ports(rules: list[Resource]) -> list[int]:
-        return sorted(port["port"] for rule in rules for port in rule["ports"] if "endPort" not in port)
+        return sorted(port["port"] for rule in rules for port in rule["ports"])
 
     def service_ports(release: str, name_suffix: str = "kvctrl") -> list[int]:
         return ports([option(release, "Service", name_suffix)["spec"]])
 
-    def open_ports(release: str) -> list[int]:
-        """Returns the ports that the NetworkPolicy opens to every source."""
-        return ports([rule for rule in option(release, "NetworkPolicy")["spec"]["ingress"] if "from" not in rule])
-
-    def open_ranges(release: str) -> list[list[int]]:
+    def client_ports(release: str) -> list[int]:
+        """Returns the ports that the NetworkPolicy opens to the named clients."""
         rules = option(release, "NetworkPolicy")["spec"]["ingress"]
-        return [[port["port"], port["endPort"]] for rule in rules for port in rule["ports"] if "endPort" in port]
+        return ports([rule for rule in rules if {"podSelector": {}} in rule.get("from", [])])
 
     def checksum(values: dict[str, Any]) -> list[str]:
         return re.findall("checksum/config: .*", fixture.manifests.render("kvctrl", values))
@@ -130,15 +134,13 @@ def _(fixture: ManifestsFixture) -> Any:
     # Ports and Services
     check("probe port", container("config")["readinessProbe"]["httpGet"]["port"], 9100)
     check("Service ports", service_ports("config"), [8301, 8401, 9100])
-    check("open ports", open_ports("defaults"), [8082, 8300, 8400, 9000, 9001, 9300])
-    check("open ports with config", open_ports("config"), [8301, 8401, 9100])
-    check("open ports with clients", open_ports("network-clients"), [])
-    check("open ranges", open_ranges("config"), [[1, 9499], [9501, 65535]])
-    check("open ranges with clients", open_ranges("network-clients"), [])
+    check("open ports", client_ports("defaults"), [8082, 8300, 8400, 9000, 9001, 9300])
+    check("open ports with config", client_ports("config"), [8301, 8401, 9100])
+    check("open ports with event ports", client_ports("event-ports"), [5601, 8082, 8300, 8400, 9000, 9001, 9300])
     for release, trusts in {"defaults": None, "auth": "true", "mutual-tls": "true", "secure": None, "own-firewall": None}.items():
         check(f"KVCTRL_TRUST_PEER_NETWORK of {release}", env(release).get("KVCTRL_TRUST_PEER_NETWORK"), trusts)
     check("in-process with MP servers only", config("mp-only")["in-process"], False)
-    check("open ports with MP servers only", open_ports("mp-only"), [9000, 9300])
+    check("open ports with MP servers only", client_ports("mp-only"), [9000, 9300])
     check("Service ports with MP servers only", service_ports("mp-only"), [9000, 9300])
     check("ports of the HTTP Service", service_ports("external", "-http"), [9000, 9300])
     check("type of the HTTP Service", option("external", "Service", "-http")["spec"]["type"], "NodePort")
@@ -180,7 +182,7 @@ def _(fixture: ManifestsFixture) -> Any:
     # Blank values
     check("blank auth-file stays visible", config("blanks").get("auth-file"), "")
     check("blank Secret for TLS stays visible", config("blank-secret").get("tls-cert"), "")
-    check("blank networkPolicy.enabled keeps its default", open_ports("blanks"), open_ports("defaults"))
+    check("blank networkPolicy.enabled keeps its default", client_ports("blanks"), client_ports("defaults"))
     check("blank rbac.create keeps its default", option("blanks", "Role")["rules"], default_rules)
     default_lifecycle = container("defaults")["lifecycle"]
     check("blank preStopDelaySeconds keeps its default", container("blanks")["lifecycle"], default_lifecycle)
@@ -201,6 +203,9 @@ def _(fixture: ManifestsFixture) -> Any:
         "httpService.enabled would give": {"httpService": {"enabled": True}},
         "service.type=NodePort would give": {"service": {"type": "NodePort"}},
         "networkPolicy.enabled=true": {"auth": {"existingSecret": "tokens"}, "networkPolicy": {"enabled": False}},
+        "API, which has no authentication": {"networkPolicy": {}},
+        "Raft port, which has no TLS": {"networkPolicy": {}, "auth": SECURE["auth"], "config": {"trust-peer-network": True}},
+        "MP servers' caches": {"networkPolicy": {}, **SECURE, **servers()},
         "set l2.limit": {"mpServers": {"enabled": True}},
         "fs=200GiB": {**servers(), "l2": {"limit": ["s3=10 TB", "declared"]}},
         "tag": {"image": {"tag": 1234567}},
@@ -248,6 +253,44 @@ def _(fixture: ManifestsFixture) -> Any:
     return [name for name, values in invalid.items() if name not in fixture.manifests.render_error(values)]
 
 
+@step("access", "beside a policy that denies everything, each client reaches only the ports meant for it: the differences", [])
+def _(fixture: ManifestsFixture) -> Any:
+    manifests = fixture.manifests
+    clients = {
+        "router": Client(RESTRICTED_NAMESPACE, {"app": "router"}),
+        "neighbor": Client(RESTRICTED_NAMESPACE, {"app": "notebook"}),
+        "stranger": Client("another-team", {"app": "router"}),
+        "outsider": Client(address="198.51.100.7"),
+    }
+    http = [9000, 9300]
+    every = [8082, 8300, 8400, 9000, 9001, 9300]
+    published = {"router": every, "neighbor": http, "stranger": http, "outsider": http}
+    named = {"networkPolicy": {"clients": [{"podSelector": {"matchLabels": {"app": "router"}}}]}}
+    differences = Differences()
+
+    def check(name: str, rendered: str, want: dict[str, list[int]], kind: str = "StatefulSet") -> None:
+        resources = manifests.dry_run(rendered, warnings_as_errors=False)  # The MP servers are not restricted pods.
+        got = {who: open_ports(resources, kind, client) for who, client in clients.items()}
+        differences.check(name, {who: ports for who, ports in got.items() if ports}, want)
+
+    def check_chart(name: str, values: dict[str, Any], want: dict[str, list[int]], kind: str = "StatefulSet") -> None:
+        check(name, manifests.render("kvctrl", {**named, **values}), want, kind)
+
+    check_chart("no authentication", {}, {"router": every})
+    check_chart("no clients", {**SECURE, "networkPolicy": {}}, {})
+    check_chart("internal httpService", {"httpService": {"enabled": True, "type": "ClusterIP"}}, {"router": every})
+    check_chart("httpService", {**SECURE, "httpService": {"enabled": True}}, published)
+    check_chart("NodePort", {**SECURE, "service": {"type": "NodePort"}}, published)
+    check_chart("LoadBalancer", {**SECURE, "service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["198.51.100.0/24"]}},
+                {**published, "outsider": every})
+    check_chart("MP servers", {**SECURE, "httpService": {"enabled": True}, "mpServers": {"enabled": True}, "l2": L2},
+                {"router": [5555, 9310]}, "DaemonSet")
+    base = "resources: [../kubernetes]"
+    check("kustomize", manifests.kustomize("closed", base, components=["tokens"]), {})
+    check("kustomize with network-policy", manifests.kustomize("namespace", base), {"router": every, "neighbor": every})
+    return list(differences)
+
+
 @step("certificate", "only a release whose certificate has other names is rejected: the exceptions", {})
 def _(fixture: ManifestsFixture) -> Any:
     fixture.api.shell("""kubectl create namespace tls
@@ -256,7 +299,7 @@ def _(fixture: ManifestsFixture) -> Any:
         kubectl create secret tls kvctrl-tls --namespace=tls --key ~/tls.key --cert ~/tls.crt""")
 
     def install(arguments: str) -> str:
-        command = f"helm install --dry-run=server --namespace=tls --set=tls.existingSecret=kvctrl-tls {arguments} {CHART}"
+        command = f"helm install --dry-run=server --namespace=tls --set=tls.existingSecret=kvctrl-tls '{SET_CLIENTS}' {arguments} {CHART}"
         return error_of(lambda: fixture.api.shell(command)) or "installed"
 
     mismatch = "is for *.kvctrl-peers.tls.svc"
@@ -291,12 +334,15 @@ def _(fixture: ManifestsFixture) -> Any:
 @step("aliases", "two aliases with a common selector or name are rejected: the exceptions", [])
 def _(fixture: ManifestsFixture) -> Any:
     parent = fixture.manifests.copy_chart("colliding", ["dense", "hybrid"])
-    colliding = {
+    colliding: dict[str, dict[str, Any]] = {
         "no values": {},
         "common selector": {alias: {"fullnameOverride": alias} for alias in ("dense", "hybrid")},
         "common name": {alias: {"nameOverride": alias, "fullnameOverride": "kv"} for alias in ("dense", "hybrid")},
     }
-    errors = {name: fixture.manifests.render_error(values, parent) for name, values in colliding.items()}
+    errors = {}
+    for name, values in colliding.items():
+        with_clients = {alias: {**NAMED_CLIENTS, **values.get(alias, {})} for alias in ("dense", "hybrid")}
+        errors[name] = fixture.manifests.render_error(with_clients, parent)
     return [name for name, error in errors.items() if "own nameOverride" not in error]
 
 
@@ -313,7 +359,7 @@ class Upgrade:
 @step("upgrade", "installations of the released chart upgrade in place, and their volumes grow as documented", {
     "errors": {},
     "recreated": [],
-    "early errors": [True, True, True],
+    "early errors": [True, True, True, True],
     "ConfigMap changed": False,
     "size": "40Gi",
     "fields that the API server adds": [],
@@ -333,16 +379,17 @@ def _(fixture: ManifestsFixture) -> Any:
     released = fixture.manifests.released_chart
     old_parent = fixture.manifests.copy_chart("old-parent", aliases=["dense"], chart=released)
     new_parent = fixture.manifests.copy_chart("new-parent", aliases=["dense"])
-    named_values = {"fullnameOverride": "kv", "persistence": {"size": "1024Gi", "storageClass": "ssd"}}
+    named_values = {**NAMED_CLIENTS, "fullnameOverride": "kv", "persistence": {"size": "1024Gi", "storageClass": "ssd"}}
     upgrades = {
-        "kvctrl": Upgrade(released, CHART, values={}, flags=("--reuse-values",)),
+        "kvctrl": Upgrade(released, CHART, values={}, flags=("--reuse-values", SET_CLIENTS)),
         "named": Upgrade(released, CHART, values=named_values),
-        "aliased": Upgrade(old_parent, new_parent, values={}),
+        "aliased": Upgrade(old_parent, new_parent, values={"dense": NAMED_CLIENTS}),
     }
     errors = {}
     for name, upgrade in upgrades.items():
         errors[name] = helm("install", name, upgrade.old_chart, "--create-namespace", values=upgrade.values)
     old_uids = uids()
+    clients_error = helm("upgrade", "kvctrl", CHART, "--reuse-values", values={})
     for name, upgrade in upgrades.items():
         if not errors[name]:
             errors[name] = helm("upgrade", name, upgrade.new_chart, *upgrade.flags, values=upgrade.values)
@@ -369,6 +416,7 @@ def _(fixture: ManifestsFixture) -> Any:
         "errors": {name: error for name, error in errors.items() if error},
         "recreated": recreated,
         "early errors": [
+            "networkPolicy.clients" in clients_error,
             "--cascade=orphan" in resize_error,
             "--cascade=orphan" in new_volume_error,
             "cannot change" in rename_error,
@@ -454,7 +502,7 @@ def _(fixture: ManifestsFixture) -> Any:
 
     # Upgrade a release that has no mpServers values, like one of a chart before 0.8.0.
     old_chart = fixture.manifests.copy_chart("without-servers")
-    fixture.api.shell(f"sed -i '/^mpServers:/,$d' {old_chart}/values.yaml; helm install kvctrl {old_chart}")
+    fixture.api.shell(f"sed -i '/^mpServers:/,$d' {old_chart}/values.yaml; helm install kvctrl {old_chart} '{SET_CLIENTS}'")
     fixture.api.run("helm", "upgrade", "kvctrl", CHART, "--reuse-values", "--set=mpServers.enabled=true,l2.limit=200GiB")
     reused = fixture.api.request("GET", "/apis/apps/v1/namespaces/default/daemonsets/kvctrl-lmcache")
 
@@ -493,6 +541,11 @@ def _(fixture: ManifestsFixture) -> Any:
     check("memory", server(bare)["resources"]["requests"]["memory"], "7Gi")
     check("default hashing", hashing(defaults), [])
     check("hashing", hashing(hashed), ["--hash-algorithm=sha256_cbor", "--chunk-size=1048576", "PYTHONHASHSEED=7"])
+
+    # The server starts only if a GPU's kernels load.
+    for has_gpu, has_kernels, want in [(True, True, "server --port"), (True, False, "do not load"), (False, False, "server --port")]:
+        output = start_server(server(defaults)["command"], has_gpu, has_kernels)
+        check(f"start with {has_gpu=} and {has_kernels=}: {output}", want in output, True)
 
     # The disk
     check("default host paths", host_paths(defaults), ["/var/cache/lmcache"])
@@ -560,7 +613,7 @@ def _(fixture: ManifestsFixture) -> Any:
     for name, overlay in {"first": "resources: [../kubernetes]", "second": documented("namePrefix")}.items():
         fixture.api.run("kubectl", "apply", "--filename=-", stdin=fixture.manifests.kustomize(name, overlay))
 
-    all_selectors = {"serviceMonitor": {"enabled": True}}
+    all_selectors = {**NAMED_CLIENTS, "serviceMonitor": {"enabled": True}}
     parent = fixture.manifests.copy_chart("parent", aliases=["dense", "hybrid"])
     parent_values = {"dense": all_selectors, "hybrid": {**all_selectors, "nameOverride": "hybrid"}}
     for release, chart, values in [("blue", CHART, all_selectors), ("green", parent, parent_values)]:
@@ -653,6 +706,20 @@ def run_script(command: list[str], **programs: str) -> list[Any]:
     *shell, script = command
     done = subprocess.run([*shell, functions + script], capture_output=True, text=True, timeout=60)
     return [done.returncode, (done.stdout + done.stderr).strip()]
+
+
+def start_server(command: list[str], has_gpu: bool, has_kernels: bool) -> str:
+    """Runs the command of an MP server's container with stubs for PyTorch and LMCache, and returns its output."""
+    with tempfile.TemporaryDirectory() as name:
+        Path(name, "torch.py").write_text(f"class cuda: is_available = lambda: {has_gpu}")
+        Path(name, "lmcache").mkdir()
+        if has_kernels:
+            Path(name, "lmcache", "cuda_ops.py").touch()
+        Path(name, "bin").mkdir()
+        Path(name, "bin", "lmcache").symlink_to("/bin/echo")
+        Path(name, "bin", "python3").symlink_to(sys.executable)
+        env = {"PATH": f"{name}/bin:/usr/bin:/bin", "PYTHONPATH": name}
+        return subprocess.run([*command, "--port"], env=env, capture_output=True, text=True, timeout=60).stdout
 
 
 def describe_hook(pod_spec: Resource) -> list[Any]:

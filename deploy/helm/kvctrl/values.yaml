@@ -85,18 +85,21 @@ tls:
   peer: true
 
 networkPolicy:
-  # Allows only the replicas to connect to the Raft port. With mpServers, it also closes the
-  # servers' HTTP and P2P ports to other pods. Authentication without peer TLS relies on this policy,
-  # so your network plugin must enforce it.
+  # Admits only the clients below, and only the replicas to the Raft port. With mpServers, it also
+  # closes the servers' HTTP and P2P ports to the clients. Your network plugin must enforce it.
+  # Turn it off only if policies of your own restrict access.
   enabled: true
-  # NetworkPolicy peers that may connect to the other ports: routers, engines and Prometheus. An
-  # empty list allows all clients.
+  # The NetworkPolicy peers of your engines, routers and Prometheus. Pods with hostNetwork need an
+  # ipBlock. The list can be empty only with authentication and peer TLS, and without mpServers. The
+  # chart then creates no policy.
   clients: []
+  #  - podSelector: {}  # all pods of the release's namespace
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: llm}}
 
 service:
   # NodePort and LoadBalancer require authentication. They also expose the ZeroMQ ports and
-  # kvEventPorts, which it does not protect. To expose only the HTTP ports, use httpService.
+  # kvEventPorts, which it does not protect, to networkPolicy.clients and loadBalancerSourceRanges.
+  # To expose only the HTTP ports, use httpService.
   type: ClusterIP
   loadBalancerSourceRanges: []
   # For dual-stack clusters. Both values also apply to the headless Services.
@@ -190,9 +193,9 @@ extraVolumeMounts: []
 # A change to the pods, including kvctrl's image, restarts the servers and empties their L1.
 mpServers:
   enabled: false
-  # LMCache 0.5.7 or later. The engines must run the same version. For your own image, pair
-  # vLLM 0.33.0 with LMCache 0.5.7.post1. In any image for NVIDIA GPUs, this command must succeed:
-  #   python3 -c "import torch, lmcache.cuda_ops"
+  # An image with LMCache 0.5.7 or later, and with lmcache and python3 in its PATH. The engines must
+  # run the same version, and their plugin does not accept the default image's, so build one image
+  # for both with vLLM 0.33.0 and LMCache 0.5.7.post1, as docs/mp/kubernetes.md shows.
   image:
     repository: lmcache/vllm-openai
     tag: v0.5.7

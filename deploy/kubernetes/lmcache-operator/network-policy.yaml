@@ -1,8 +1,8 @@
-# Allows only kvctrl to connect to the MP servers' HTTP port, which accepts delete requests from any
-# client unless the servers have an API key. Apply this file in the namespace of the LMCacheEngine.
+# Allows only kvctrl and the other MP servers to connect to a server's HTTP port, which accepts delete
+# requests from any client unless the servers have an API key, and to its P2P ports. Name your engines
+# in the last rule, and apply this file in the namespace of the LMCacheEngine.
 #
-# If you have changed spec.server.httpPort, change port 8080 and the two ranges around it. A
-# NetworkPolicy has no effect on pods with hostNetwork.
+# A NetworkPolicy has no effect on pods with hostNetwork.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: lmcache-servers}
@@ -11,15 +11,16 @@ spec:
     matchLabels: {app.kubernetes.io/managed-by: lmcache-operator, app.kubernetes.io/component: cache-engine}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 8080}] # spec.server.httpPort
-      from:
+    # The replicas and the other servers may use all ports, because P2P transfers have no fixed one.
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/managed-by: lmcache-operator, app.kubernetes.io/component: cache-engine}
         - podSelector: {matchLabels: {app.kubernetes.io/name: kvctrl}}
         - podSelector: {matchLabels: {kvctrl-replica: "true"}} # Helm releases with a nameOverride
-        # If kvctrl runs in another namespace, add this line to the entries above:
+        # If kvctrl runs in another namespace, add this line to its entries:
         #   namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: NAMESPACE}}
-        # MP servers also serve /metrics on the HTTP port. To let Prometheus scrape them:
-        # - podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}
-        #   namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
-    # All other ports stay open. 5555 is the default of spec.server.port, and is listed separately for
-    # network plugins that ignore endPort. With such a plugin, P2P transfers need another rule.
-    - ports: [{port: 1, endPort: 8079}, {port: 8081, endPort: 65535}, {port: 5555}]
+    # To let Prometheus scrape the servers (spec.server.httpPort) and their agents:
+    # - ports: [{port: 8080}, {port: 9310}]
+    #   from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+    - ports: [{port: 5555}] # spec.server.port
+      from: [{podSelector: {matchLabels: {app: "REPLACE WITH A LABEL OF YOUR ENGINES"}}}]

@@ -8,7 +8,7 @@
 # about two minutes. Changes to the other keys require a restart.
 #
 # Only the NetworkPolicy in kvctrl.yaml keeps clients from bypassing the tokens through the Raft
-# port, so your network plugin must enforce it.
+# port. "Network policies" in docs/reference/helm-chart.md says when that is not enough.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -64,7 +64,7 @@ replicas would never form a cluster. Helm cannot parse a certificate, but the na
 {{- end -}}
 {{- end -}}
 
-{{/* kvctrl.checkAccess fails if the release would publish an open API, or let clients bypass its authentication. */}}
+{{/* kvctrl.checkAccess fails if the release would be open to everyone, or let clients bypass its authentication. */}}
 {{- define "kvctrl.checkAccess" -}}
 {{- if not (include "kvctrl.authenticates" .) -}}
   {{- if kindIs "invalid" .Values.auth.existingSecret -}}
@@ -73,16 +73,22 @@ replicas would never form a cluster. Helm cannot parse a certificate, but the na
   {{- range $name, $_ := pick (include "kvctrl.config" . | fromJson) "auth-file" "api-key-file" -}}
     {{- fail (printf "config.%s is blank, so authentication would be off: give it a value, or remove it" $name) -}}
   {{- end -}}
-  {{- $isOpen := "%s would give clients outside of Kubernetes full access without credentials: set auth.existingSecret" -}}
-  {{- if has .Values.service.type (list "NodePort" "LoadBalancer") -}}
-    {{- fail (printf $isOpen (print "service.type=" .Values.service.type)) -}}
+  {{- with include "kvctrl.publishedBy" . -}}
+    {{- fail (printf "%s would give clients outside of Kubernetes full access without credentials: set auth.existingSecret" .) -}}
   {{- end -}}
-  {{- if and (.Values.httpService).enabled (ne (toString .Values.httpService.type) "ClusterIP") -}}
-    {{- fail (printf $isOpen "httpService.enabled") -}}
+{{- end -}}
+{{- if and (include "kvctrl.isEnabled" .Values.networkPolicy.enabled) (not .Values.networkPolicy.clients) -}}
+  {{- $isOpen := "every pod could %s: name the pods of your engines, routers and Prometheus in networkPolicy.clients, as with --set-json 'networkPolicy.clients=[{\"podSelector\":{}}]' for all of this namespace. If policies of your own restrict access, set networkPolicy.enabled=false" -}}
+  {{- if not (include "kvctrl.authenticates" .) -}}
+    {{- fail (printf $isOpen "use the API, which has no authentication") -}}
+  {{- else if not (include "kvctrl.hasSetting" (list . "peer-tls-cert")) -}}
+    {{- fail (printf $isOpen "bypass authentication through the Raft port, which has no TLS") -}}
+  {{- else if (.Values.mpServers).enabled -}}
+    {{- fail (printf $isOpen "read the MP servers' caches") -}}
   {{- end -}}
 {{- end -}}
 {{- if and (include "kvctrl.needsPeerTrust" .) (not (include "kvctrl.hasNetworkPolicy" .)) -}}
-  {{- fail "any pod could bypass authentication through the Raft port: set networkPolicy.enabled=true, or enable peer TLS with tls.existingSecret, or set config.trust-peer-network=true if something else protects that port" -}}
+  {{- fail "any pod could bypass authentication through the Raft port: set networkPolicy.enabled=true and networkPolicy.clients, or enable peer TLS with tls.existingSecret, or set config.trust-peer-network=true if something else protects that port" -}}
 {{- end -}}
 {{- end -}}
 

@@ -147,9 +147,18 @@ of the root context and the settings' names.
 {{- if and (include "kvctrl.authenticates" .) (not (include "kvctrl.hasSetting" (list . "peer-tls-cert" "trust-peer-network"))) }}true{{ end -}}
 {{- end -}}
 
-{{/* kvctrl.hasNetworkPolicy is "true" unless networkPolicy.enabled is false. A blank value keeps the default. */}}
+{{/* kvctrl.hasNetworkPolicy is "true" if the policies are enabled and have clients to admit, and otherwise empty. */}}
 {{- define "kvctrl.hasNetworkPolicy" -}}
-{{- if ne (toString .Values.networkPolicy.enabled) "false" }}true{{ end -}}
+{{- if and (include "kvctrl.isEnabled" .Values.networkPolicy.enabled) .Values.networkPolicy.clients }}true{{ end -}}
+{{- end -}}
+
+{{/* kvctrl.publishedBy is the value that publishes the HTTP ports outside of Kubernetes, or empty. */}}
+{{- define "kvctrl.publishedBy" -}}
+{{- if has .Values.service.type (list "NodePort" "LoadBalancer") -}}
+  service.type={{ .Values.service.type }}
+{{- else if and (.Values.httpService).enabled (ne (toString .Values.httpService.type) "ClusterIP") -}}
+  httpService.enabled
+{{- end -}}
 {{- end -}}
 
 {{/*

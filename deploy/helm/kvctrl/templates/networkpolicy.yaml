@@ -1,4 +1,5 @@
 {{- if include "kvctrl.hasNetworkPolicy" . }}
+{{- /* Policies add up, so a rule without a source would override the restrictions of every other policy. */}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "kvctrl.metadata" (dict "root" . "name" (include "kvctrl.fullname" .)) | nindent 2 }}
@@ -16,22 +17,27 @@ spec:
         - {port: {{ $ports.peer }}}
         - {port: {{ $ports.rest }}}
     # Clients connect to all ports except the Raft port.
-    - ports:
+    - from: {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
+        - podSelector:
+            matchLabels: {{- include "kvctrl.testLabels" . | nindent 14 }}
+        {{- if (.Values.mpServers).enabled }}
+        - podSelector:
+            matchLabels: {{- include "kvctrl.mp.selectorLabels" . | nindent 14 }}
+        {{- end }}
+        {{- if eq (toString .Values.service.type) "LoadBalancer" }}
+        {{- range .Values.service.loadBalancerSourceRanges }}
+        - ipBlock: {cidr: {{ trim . | quote }}}
+        {{- end }}
+        {{- end }}
+      ports:
         {{- range $port := omit $ports "peer" }}
         - {port: {{ $port }}}
         {{- end }}
-        {{- if not .Values.networkPolicy.clients }}
-        {{- /* These cover the pod map's ports and those of sidecars. Some network plugins ignore endPort. */}}
-        - {port: 1, endPort: {{ sub $ports.peer 1 }}}
-        - {port: {{ add1 $ports.peer }}, endPort: 65535}
+    {{- if include "kvctrl.publishedBy" . }}
+    # The published HTTP ports require authentication. Their clients may arrive with the address of any node.
+    - ports:
+        {{- range $port := pick $ports "rest" "coordinator" }}
+        - {port: {{ $port }}}
         {{- end }}
-      {{- with .Values.networkPolicy.clients }}
-      from: {{- toYaml . | nindent 8 }}
-        - podSelector:
-            matchLabels: {{- include "kvctrl.testLabels" $ | nindent 14 }}
-        {{- if ($.Values.mpServers).enabled }}
-        - podSelector:
-            matchLabels: {{- include "kvctrl.mp.selectorLabels" $ | nindent 14 }}
-        {{- end }}
-      {{- end }}
+    {{- end }}
 {{- end }}

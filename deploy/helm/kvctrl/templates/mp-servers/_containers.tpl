@@ -4,7 +4,16 @@
 name: lmcache
 image: {{ include "kvctrl.imageReference" (list . $mp.image) | quote }}
 imagePullPolicy: {{ $mp.image.pullPolicy }}
-command: [/opt/venv/bin/lmcache, server]
+# If its kernels do not match PyTorch, LMCache falls back to code that can store wrong KV data.
+command:
+  - sh
+  - -c
+  - |
+    python3 -c 'import torch
+    if torch.cuda.is_available(): import lmcache.cuda_ops' ||
+      { echo "LMCache's GPU kernels do not load. Set mpServers.image to an image with a supported pair."; exit 1; }
+    exec lmcache server "$@"
+  - lmcache
 args:
   - --instance-id=$(KVCTRL_INSTANCE_ID)
   - --host=0.0.0.0

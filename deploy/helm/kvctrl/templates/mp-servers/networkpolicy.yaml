@@ -15,7 +15,5 @@ spec:
             matchLabels: {{- include "kvctrl.mp.selectorLabels" . | nindent 14 }}
     # Clients connect to the engine port and to the agent's metrics.
     - ports: [{port: 5555}, {port: 9310}]
-      {{- with .Values.networkPolicy.clients }}
-      from: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      from: {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
 {{- end }}
