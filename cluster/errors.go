@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
@@ -22,6 +23,8 @@ var (
 	ErrStarting = peer.Errorf(ErrNoLeader, "this replica has just started and has not caught up with the cluster yet")
 	// ErrPartitioned is returned by Ready while the replica's Connectivity is Partitioned. It is also an ErrNoLeader.
 	ErrPartitioned = peer.Errorf(ErrNoLeader, "this replica is partitioned from the rest of the cluster")
+	// ErrNeedsToken is what Options.Discover returns if a replica rejects this one's credentials.
+	ErrNeedsToken = members.ErrNeedsToken
 	// ErrUnknownOutcome is returned when the entry may or may not be committed. Retry it
 	// only with the same session and number.
 	ErrUnknownOutcome = peer.ErrUnknownOutcome

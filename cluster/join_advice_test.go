@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -116,6 +117,18 @@ func TestJoin_WaitsForThePeerPortToOpen(t *testing.T) {
 		n4.start()
 		testutil.Must(t, <-joined)
 		c.waitMembers(n1, n2, n3, n4)
+	})
+}
+
+func TestJoin_AdvisesAllSettingsIfTheClusterNeedsAToken(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		joining := newSim(t, simOptions{fakeFSM: true}).addEmpty("n4", 1, "n1")
+		joining.tune = func(o *Options) {
+			o.Discover = func(context.Context, string) (Identity, error) { return Identity{}, ErrNeedsToken }
+		}
+		joining.start()
+		time.Sleep(5 * time.Second)
+		wantError(t, "Ready", joining.node().Ready(), ErrForming, "--auth-file", "--token-file", "--trust-peer-network")
 	})
 }
 

@@ -28,6 +28,13 @@ const (
 	adviceCheckDisk      = "check that this replica can write to its data directory"
 )
 
+// ErrNeedsToken says that a replica in --join has rejected this one's credentials.
+var ErrNeedsToken = errors.New("it requires a valid API token in --token-file")
+
+// adviceAuthenticate names all settings at once, because a replica does not start with only some of them.
+const adviceAuthenticate = "configure authentication as on the other replicas: --auth-file and --token-file, or " +
+	"their API key, and either peer TLS (--peer-tls-cert, --peer-tls-key, --peer-tls-ca) or --trust-peer-network"
+
 // adviceForTooFew returns the advice if fewer replicas were found than --bootstrap-expect requires.
 func (d discovery) adviceForTooFew() string {
 	if len(d.missing) == 0 {

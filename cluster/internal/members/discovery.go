@@ -18,6 +18,8 @@ type discovery struct {
 	empty     map[string]Description   // node ID -> replica that is in no cluster
 	members   map[string]peer.Identity // node ID -> replica that is in a cluster
 	missing   []string                 // addresses without a usable response, each with the reason
+	// needsToken is true if one of the missing replicas has rejected this one's credentials.
+	needsToken bool
 }
 
 // discoverAll queries all addresses of --join concurrently. The result excludes this replica.
@@ -46,6 +48,7 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 		}
 		switch {
 		case a.err != nil: // REST errors already begin with the URL
+			d.needsToken = d.needsToken || errors.Is(a.err, ErrNeedsToken)
 			d.missing = append(d.missing, fmt.Sprintf("%s (%s)", url, strings.TrimPrefix(a.err.Error(), url+": ")))
 		case a.NodeID == m.NodeID:
 		case a.ClusterID != "":

@@ -228,6 +228,8 @@ func (m *Membership) tryBootstrap(ctx context.Context, d discovery) {
 	switch {
 	case cannotBootstrap && d.duplicate != nil:
 		m.setAdvisedWaitReason(*d.duplicate)
+	case cannotBootstrap && d.needsToken:
+		m.setWaitReason(adviceAuthenticate, "replicas in --join reject this node's credentials; %s", d.missingText())
 	case m.NoVote:
 		m.setWaitReason("form the cluster from the voters first; this replica then joins it",
 			"a non-voter (--no-vote) can only join an existing cluster, and none of the replicas in --join is "+

@@ -15,6 +15,7 @@ type replicaConfig settings.Config
 
 // runReplica runs a replica until ctx ends or one of its components fails.
 func runReplica(ctx context.Context, c replicaConfig, log hclog.Logger) error {
+	c.warnOfClosedAddresses(ctx)
 	for _, text := range c.Warnings {
 		log.Warn("configuration warning", "detail", text)
 	}

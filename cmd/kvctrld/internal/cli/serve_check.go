@@ -53,6 +53,7 @@ func newCheckCommand(sc settings.Command, cmd *cobra.Command) *cobra.Command {
 			err = c.prepare()
 		}
 		if err == nil {
+			c.warnOfClosedAddresses(cmd.Context())
 			var warnings []string
 			warnings, err = app.Check(c.Config, c.discover)
 			c.Warnings = append(c.Warnings, warnings...)

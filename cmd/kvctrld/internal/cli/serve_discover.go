@@ -35,6 +35,9 @@ func (c replicaConfig) discover(ctx context.Context, url string) (cluster.Identi
 	if s.err == nil && s.NodeID == "" {
 		s.err = errors.New("the replica is still opening its log and has no node ID yet")
 	}
+	if s.err != nil && asResponseError(s.err).status == http.StatusUnauthorized {
+		return cluster.Identity{}, fmt.Errorf("%s: %w", url, cluster.ErrNeedsToken)
+	}
 	if s.err != nil {
 		err := fmt.Errorf("%s: %w", url, s.err)
 		if advice := tlsAdvice(s.err, "--join", "--join-ca", "--tls-cert and --tls-key"); advice != "" {
