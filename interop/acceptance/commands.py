@@ -86,7 +86,8 @@ RESTART_TWO_SERVERS = block("mp/draining.md", "Rolling restart of MP servers").a
 UPGRADE_FUNCTIONS = define_functions("mp-1", "mp-2") + block("upgrades.md", "Before you start").commands
 HOLD_FORMAT_LEVEL = _hold_format_level()
 UPGRADE_FILES = block("upgrades.md", "Rolling upgrade", "kvctrld backup").commands
-UPGRADE_PACKAGES = block("upgrades.md", "Rolling upgrade", "on_replicas").commands
+CHECK_SETTINGS = block("upgrades.md", "Rolling upgrade", "check-config").commands
+UPGRADE_PACKAGES = block("upgrades.md", "Rolling upgrade", "kvctrld transfer").commands
 UPGRADE_AGENTS = block("mp/operating.md", "Upgrading the agents", "copy_files").commands
 UPDATE_SERVER_UNIT = (
     f"cp /usr/share/kvctrld/deploy/lmcache.service /etc/systemd/system; {_EDIT_UNIT}; systemctl daemon-reload")

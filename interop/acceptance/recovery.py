@@ -38,6 +38,7 @@ def upgrade(fleet: Fleet) -> None:
     _use_package(fleet, "/kvctrld_*.deb")
     fleet.type(commands.HOLD_FORMAT_LEVEL)
     fleet.type(commands.UPGRADE_FILES)
+    fleet.type(commands.CHECK_SETTINGS)
     fleet.type(commands.UPGRADE_PACKAGES)
     fleet.type(commands.UPGRADE_AGENTS)
     _check_versions(fleet, is_previous=False)
