@@ -114,7 +114,7 @@ services:
     command: [simulate, --plugin, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-3-, --seed, "3", --prompt, 9000..10023]
   mp-servers:
     <<: *fleet
-    command: [simulate, --coordinator, "http://front:9300", --instances, "3", --rate, "2", --prompt, 0..1023]
+    command: [simulate, --plugin, --coordinator, "http://front:9300", --instances, "3", --rate, "2", --prompt, 0..1023]
 
   prometheus:
     image: prom/prometheus:v3.5.0

@@ -130,7 +130,8 @@ start engines simulate --plugin --prompt 0..1023 \
 	--pull "$net.1:$pull,$net.2:$pull,$net.3:$pull" --reply "$net.1:$reply,$net.2:$reply,$net.3:$reply" \
 	--routing cache-aware --lookup-url "$urls" --rate 5 --idle-engine lmcache_instance_1=1,2,3,4
 if has_mp; then
-	start servers simulate --prompt 0..1023 --coordinator "$mp_urls" --routing cache-aware --lookup-url "$mp_urls"
+	start servers simulate --plugin --prompt 0..1023 --coordinator "$mp_urls" \
+		--routing cache-aware --lookup-url "$mp_urls"
 fi
 
 # Each replica detects the engines' hash settings from its own first hit, so look the prompt up on all three.

@@ -1,6 +1,9 @@
 package api
 
 import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
@@ -37,6 +40,9 @@ func (s *Server) describeRouting(sample *planeSample, status *replica.Status, pr
 type serverCheck struct {
 	directory.Server
 	probe client.ProbeResult
+	// engines are those that are known to be attached to the server.
+	engines        []attached.Engine
+	requiresPlugin bool
 	// missedHeartbeats is true if the server's heartbeats have stopped. That problem is reported separately, and
 	// explains a closed port.
 	missedHeartbeats bool
@@ -80,7 +86,9 @@ func (s *Server) checkServers(sample *planeSample) []problem.Finding {
 			hasPins:             pinnedKeys > 0,
 			hashAlgorithm:       s.opts.HashAlgorithm,
 			nodeID:              s.opts.Node.NodeID(),
+			requiresPlugin:      s.opts.RequirePlugin,
 		}
+		check.engines, _ = dir.Attached().Of(server.ID)
 		if s.opts.Probe != nil {
 			check.probe = s.opts.Probe(server.ID)
 		}
@@ -123,6 +131,11 @@ func (c *serverCheck) findings() (all []problem.Finding) {
 	}
 	if c.probe.NoEngines {
 		add(problem.NoEngines.New("no engine is connected, so nothing is cached or copied there"))
+	}
+	// The plugin gives every engine a suffix.
+	if i := slices.IndexFunc(c.engines, func(e attached.Engine) bool { return e.Suffix == "" }); i >= 0 {
+		add(problem.PluginMissing.Newf("an engine of %.100q lacks the engine plugin, or has one before 0.16, so if "+
+			"it is vLLM, it can give wrong answers", c.engines[i].Model).NoticeIf(!c.requiresPlugin))
 	}
 	if f, found := checkVersion(c.probe.Version); found {
 		add(f)

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/coordinator/attached"
 	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -26,6 +27,7 @@ func findingCodes(findings []problem.Finding) string {
 
 func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 	type probe = client.ProbeResult
+	withPlugin := attached.Engine{Model: "m", Suffix: "~kv0123456789abcdef"}
 	for _, tt := range []struct {
 		name       string
 		change     func(*serverCheck)
@@ -146,6 +148,25 @@ func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 			change:     func(c *serverCheck) { c.probe.NoEngines = true },
 			want:       "no_engines",
 			wantAdvice: []string{"lmcache-inject"},
+		},
+		{
+			name: "engines with the plugin",
+			change: func(c *serverCheck) {
+				c.engines, c.requiresPlugin = []attached.Engine{withPlugin}, true
+			},
+		},
+		{
+			name:       "one engine without the plugin",
+			change:     func(c *serverCheck) { c.engines = []attached.Engine{withPlugin, {Model: "m"}} },
+			want:       "plugin_missing",
+			wantAdvice: []string{"kvctrl-lmcache"},
+		},
+		{
+			name: "engines without the required plugin",
+			change: func(c *serverCheck) {
+				c.engines, c.requiresPlugin = []attached.Engine{{Model: "m"}, {Model: "n"}}, true
+			},
+			want: "plugin_missing!",
 		},
 		{
 			name:       "ID from LMCache",

@@ -15,6 +15,8 @@ SETTLE_SECONDS = 120
 PENDING_SECONDS = 360  # One event keeps an alert pending until it leaves the five-minute window of the alert's rate.
 # Whether this alert is pending depends on what else runs on the test's machine. It still fails a step if it fires.
 LOAD_DEPENDENT = "pending KvctrlCommitSlow"
+# The scripted engines are not vLLM, so they have no plugin.
+PERMANENT = "notice plugin_missing"
 
 
 @dataclass(frozen=True)
@@ -59,7 +61,7 @@ def _failures_of(fleet: Fleet, step: Step) -> dict[str, str]:
     lasting = _settle(fleet, step)
     seen = fleet.watch.take()
     failures = {}
-    for signal in unexpected(seen, step.causes + step.leaves):
+    for signal in unexpected(seen, (*step.causes, *step.leaves, PERMANENT)):
         failures[f"{step.name}: {signal}"] = seen[signal]
     for signal in lasting:
         failures[f"{step.name}: lasting {signal}"] = ""
@@ -72,7 +74,7 @@ def _settle(fleet: Fleet, step: Step) -> list[str]:
     Pending alerts must end too, because in production they would have time to fire.
     """
     may_stay_pending = [signal.replace("alert ", "pending ") for signal in step.leaves]
-    may_remain = [*step.leaves, *may_stay_pending, LOAD_DEPENDENT]
+    may_remain = [*step.leaves, *may_stay_pending, LOAD_DEPENDENT, PERMANENT]
     began = time.monotonic()
     while True:
         remaining = unexpected(fleet.watch.current(), may_remain)  # blocks until the next poll

@@ -107,7 +107,9 @@ var (
 	PluginMissing = Workers.define(Type{
 		Code: "plugin_missing", Severity: Urgent,
 		NoticeIf: "`require-engine-plugin` is not set",
-		Cause:    "An engine or one of its ranks runs without the [plugin](engine-plugin.md)",
+		Cause: "An engine or one of its ranks runs without the [plugin](engine-plugin.md). For an engine on an MP " +
+			"server, the status names the server, and cannot tell vLLM from SGLang or TensorRT-LLM, which have no " +
+			"plugin",
 		Remedy: "install kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. If " +
 			"VLLM_PLUGINS is set, it must include kvctrl_lmcache",
 		NormalTime: announcementTime,

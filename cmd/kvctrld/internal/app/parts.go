@@ -381,6 +381,7 @@ func (p *process) addCoordinator() error {
 		Options: p.restOptions(), Access: p.access, Pace: p.rateLimiter, Planes: &p.planes,
 		Query: p.query, Engines: p.engines, PodMap: p.podMap, Routing: p.routeMonitor.Report,
 		Metrics: p.metrics, Version: p.Version, Profiler: newProfiler(),
+		RequirePlugin: p.RequireEnginePlugin,
 	})
 	if err != nil {
 		return Error{err}

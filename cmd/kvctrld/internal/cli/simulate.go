@@ -47,6 +47,9 @@ type simulation struct {
 // mpOnlyFlags are the flags that imply --mp.
 var mpOnlyFlags = []string{"coordinator", "model", "salt", "chunk-size"}
 
+// simulatedSuffix stands for the suffix under which the engine plugin registers a model with an MP server.
+const simulatedSuffix = "~kv0000000000000001"
+
 // newSimulate returns the simulate command, which runs a fleet of simulated engines or MP servers.
 func newSimulate() *cobra.Command {
 	var s simulation
@@ -128,7 +131,6 @@ func newSimulate() *cobra.Command {
 		cmd.MarkFlagsMutuallyExclusive(flag, "pull")
 		cmd.MarkFlagsMutuallyExclusive(flag, "reply")
 		cmd.MarkFlagsMutuallyExclusive(flag, "idle-engine")
-		cmd.MarkFlagsMutuallyExclusive(flag, "plugin")
 	}
 	return cmd
 }
@@ -260,6 +262,9 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 		return configError(fmt.Errorf("--coordinator: %w", err))
 	}
 	opts.IP = common.Worker.IP
+	if s.plugin {
+		opts.Model += simulatedSuffix
+	}
 	opts.RetryLost = true
 	opts.Ranks = common.Ranks
 	opts.Capacity = common.Worker.Capacity

@@ -53,9 +53,9 @@ func engineSettings(c *Config) Group {
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
 				"reaches this machine)", values.ParseHeartbeatHost),
 		setting(&c.RequireEnginePlugin, "require-engine-plugin", false, "",
-			"report an in-process engine whose plugin kvctrl-lmcache is missing or outdated as a problem, because it "+
-				"can give wrong answers, and refuse to move, clear or compress on one without the plugin. Set it on "+
-				"all replicas"),
+			"report an engine whose plugin kvctrl-lmcache is missing or outdated as a problem, because it can give "+
+				"wrong answers, and refuse to move, clear or compress on an in-process one without the plugin. Set "+
+				"it on all replicas"),
 		setting(&c.UnsafeCommands, "unsafe-commands", false, "",
 			"move, clear and compress on an in-process engine without the plugin even while it is serving requests, "+
 				"which can then fail or get wrong answers, and even if that ends the pins of other prompts. Set it "+

@@ -78,7 +78,8 @@ function engineTiles(status) {
 
 // withoutPlugin names the engines that lack the plugin, or returns "".
 function withoutPlugin(problems) {
-  const names = problems.filter(p => p.code === "plugin_missing").flatMap(p => p.subjects.map(s => s.name));
+  const names = problems.filter(p => p.code === "plugin_missing")
+    .flatMap(p => p.subjects.map(s => p.kind === "MP server" ? `an engine on ${s.name}` : s.name));
   const others = names.length - maxNamedEngines;
   const named = others > 0 ? [...names.slice(0, maxNamedEngines), plural(others, "other engine")] : names;
   return names.length ? `${list(named)} ${names.length > 1 ? "lack" : "lacks"} the plugin` : "";
