@@ -17,8 +17,7 @@ from typing import Any
 
 from kube.api import NAMESPACE_PATH, Resource
 from kube.fixture_manifests import ManifestsFixture
-from kube.manifests import (CHART, NAMED_CLIENTS, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, find,
-                            match_labels, normalize)
+from kube.manifests import CHART, NAMED_CLIENTS, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, error_of, find, match_labels, normalize
 from kube.manual import documented
 from kube.operator import build_daemon_set
 from kube.policies import Client, open_ports

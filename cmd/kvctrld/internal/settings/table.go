@@ -161,7 +161,8 @@ func accessSettings(c *Config) Group {
 				"address", satisfies("0 or more", func(v float64) bool { return v >= 0 })),
 		setting(&a.PageNames, "page-names", nil, "", "comma-separated additional host names, such as a proxy's, "+
 			"under which browsers and local clients may reach a replica without authentication. Names without a dot "+
-			"and the hosts in /etc/hosts, --join, --advertise-url and --advertise-host are always allowed", values.Each(values.ParseHost)),
+			"and the hosts in /etc/hosts, --join, --advertise-url and --advertise-host are always allowed",
+			values.Each(values.ParseHost)),
 	}}
 }
 
