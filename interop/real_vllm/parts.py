@@ -9,7 +9,7 @@ from pathlib import Path
 
 import release
 from engine import INSIDE
-from real_vllm import gpu, hashing, install, kernels, model, mp_connections, peers, peers_example, routing, served
+from real_vllm import gpu, hashing, install, kernels, model, mp_connections, mp_keys, peers, peers_example, routing, served, sharing
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
@@ -32,7 +32,6 @@ from real_vllm.nodes import NodesTest
 from real_vllm.outputs import CheckFailed
 from real_vllm.round_robin import RoundRobinTest
 from real_vllm.setups import SetupsTest
-from real_vllm.sharing import SharingTest
 from real_vllm.starts import StartsTest
 from real_vllm.tenants import TenantsTest
 from real_vllm.verify import VerifyTest
@@ -173,7 +172,7 @@ PARTS = (
     Part("ranks", "the plugin on engines with two ranks",
          run_ranks),
     Part("sharing", "the plugin with adapters, tenants, embeddings, images, new weights and unlike engines: what may hit, and what must not",
-         lambda job: SharingTest(job.launcher, job.seed).run()),
+         lambda job: sharing.SharingTest(job.launcher, job.seed).run(job.steps), steps=sharing.STEPS),
     Part("setups", "the plugin with other models, data-parallel ranks and odd request fields",
          lambda job: SetupsTest(job.launcher, job.seed).run()),
     Part("starts", "the plugin after mistakes in lmcache.yaml, and while kvctrl or a remote store is down",
@@ -189,6 +188,9 @@ PARTS = (
     Part("mp-breaks", "the plugin while the connection to a stalled MP server breaks, or that server dies, over both transports",
          lambda job: mp_connections.MPConnectionsTest(job.launcher, job.model, job.seed).run(job.steps), applies_with=(mp_mode, on_cpu),
          steps=mp_connections.STEPS),
+    Part("mp-keys", "an engine's keys after an upgrade of the plugin, another plugin's weights, an edited config.json and a pruned Hub cache",
+         lambda job: mp_keys.MPKeysTest(job.launcher, job.seed).run(job.steps), applies_with=(mp_mode, on_cpu),
+         prepare=install.unpack_previous_plugin, steps=mp_keys.STEPS),
     Part("mp-nodes", "an engine on two MP servers: a shared disk, swapped nodes, and commands by the served name",
          lambda job: MPNodesTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
     Part("mp-sharing", "the plugin with MP servers: adapters, new weights, restarts, a window, a slow store, split blocks and odd request fields",

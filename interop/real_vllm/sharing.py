@@ -8,7 +8,7 @@ import os
 import random
 import shutil
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from real_vllm.client import call
@@ -25,7 +25,8 @@ from real_vllm.sharing_weights import WeightsTest
 from real_vllm.variants import PLAIN, ModelLink, Variant, Variants, tagged, tenant
 
 HUB_ADAPTER = "test/adapter"
-STEPS = 60
+STEPS = "scopes", "adapters", "weights", "stores", "moves", "media"
+RANDOM_ACTIONS = 60
 ACTIONS = {"request": 16, "move": 4, "clear": 1, "evict": 1, "reset": 1}  # with their weights
 
 
@@ -56,28 +57,40 @@ class SharingTest:
         self._on_disk: set[Variant] = set()  # of engine a
         self._counts: Counter[str] = Counter()
 
-    def run(self) -> None:
-        for scenario in (self.random_requests, self.forged_adapter_tag, self.adapter_with_new_path, self.adapter_with_new_weights,
-                         self.evicted_adapter_with_new_weights, self.adapter_with_new_commit, self.move_between_other_adapters):
-            print(f"  {scenario.__name__}", flush=True)
-            scenario()
-        self._fixture.check_logs("degraded mode", "Double free")
-        self._fixture.check_cluster()
+    def run(self, steps: Sequence[str]) -> None:
+        shared = self._launcher, self._fixture, self._outputs
+        tests: dict[str, Callable[[], None]] = {
+            "scopes": self.scopes,
+            "adapters": self.adapters,
+            "weights": lambda: WeightsTest(*shared, self._link).run(),
+            "stores": lambda: StoresTest(*shared).run(),
+            "moves": lambda: MovesTest(*shared).run(),
+            "media": lambda: MediaTest(*shared).run(),
+        }
+        for step in steps:
+            tests[step]()
 
-        sql = self._files.adapter("sql")
+    def scopes(self) -> None:
+        self._run(self.random_requests, self.forged_adapter_tag)
         # Each of these scenarios must fail while the named repair of the plugin is off.
-        self._without("adapter_tags", self._pair(PLAIN, sql), "wrong output")
-        self._without("add_adapter", self.adapter_with_new_weights, "wrong output")
-        self._without("assign", self.adapter_with_new_weights, "wrong output")
-        self._without("set_directory", self.adapter_with_new_commit, "wrong output")
+        self._without("adapter_tags", self._pair(PLAIN, self._files.adapter("sql")), "wrong output")
         self._without("mask_of", self._pair(tenant("alice"), tenant("bob")), "cached tokens")
         self._without("mask_of", self._pair(tagged("x"), tagged("y")), "cached tokens")
         self._without("is_cacheable", self._pair(self._files.chat(1), self._files.chat(2)), "wrong output")
 
-        WeightsTest(self._launcher, self._fixture, self._outputs, self._link).run()
-        StoresTest(self._launcher, self._fixture, self._outputs).run()
-        MovesTest(self._launcher, self._fixture, self._outputs).run()
-        MediaTest(self._launcher, self._fixture, self._outputs).run()
+    def adapters(self) -> None:
+        self._run(self.adapter_with_new_path, self.adapter_with_new_weights, self.evicted_adapter_with_new_weights,
+                  self.adapter_with_new_commit, self.move_between_other_adapters, self.new_weights_spare_other_chunks)
+        self._without("add_adapter", self.adapter_with_new_weights, "wrong output")
+        self._without("assign", self.adapter_with_new_weights, "wrong output")
+        self._without("set_directory", self.adapter_with_new_commit, "wrong output")
+
+    def _run(self, *scenarios: Callable[[], None]) -> None:
+        for scenario in scenarios:
+            print(f"  {scenario.__name__}", flush=True)
+            scenario()
+        self._fixture.check_logs("degraded mode", "Double free")
+        self._fixture.check_cluster()
 
     def random_requests(self) -> None:
         """Predicts every hit and miss of requests that have the same tokens."""
@@ -94,7 +107,7 @@ class SharingTest:
             self._request(self._a, variant)
 
         # Every action occurs at least once.
-        random_actions = self._rng.choices(list(ACTIONS), weights=list(ACTIONS.values()), k=STEPS)
+        random_actions = self._rng.choices(list(ACTIONS), weights=list(ACTIONS.values()), k=RANDOM_ACTIONS)
         actions = [*ACTIONS, *random_actions]
         commands = {"move": self._move_any, "clear": self._clear, "evict": self._evict, "reset": self._reset}
         self._rng.shuffle(actions)
@@ -185,6 +198,34 @@ class SharingTest:
         self._move(self._a, self._trained, copy=True)
         self._request(self._b, self._trained)
 
+    def new_weights_spare_other_chunks(self) -> None:
+        """Engine a has a disk and a pin. Engine b receives chunks of the first files before it loads the second."""
+        a, b, sql, alice = self._a, self._b, self._files.adapter("sql"), tenant("alice")
+        name = f"late-{self._rng.getrandbits(32)}"
+        late = self._files.adapter(name, self._adapter_link.path)
+        self._new_prompt(PLAIN, alice, sql, self._files.adapter("chat"))
+        self._retrain("sql", late)
+        self._load_adapter(name, self._adapter_link.path, a)
+        for variant in PLAIN, alice, sql, late:
+            self._request(a, variant)
+        self._fixture.kvctrld("pin", a.name, self._tokens_flag())
+        self._move(a, late, copy=True)
+
+        self._retrain("chat", late)
+        self._load_adapter(name, self._adapter_link.path, a)
+        self._in_memory[a].remove(late)
+        self._on_disk.remove(late)
+        expect("pins", len(self._fixture.kvctrld("pins", a.name)["pins"]), 1)
+        for variant in PLAIN, sql, late:
+            self._request(a, variant)
+        self._move(a, alice, copy=False)
+        self._move(b, alice, copy=True)
+
+        self._load_adapter(name, self._adapter_link.path, b)
+        self._in_memory[b].remove(late)
+        for variant in alice, late:
+            self._request(b, variant)
+
     def _begin_training(self) -> None:
         """Has engine b cache a new prompt for the adapter trained, which has the files of the adapter sql."""
         self._new_prompt(self._files.adapter("sql"), self._files.adapter("chat"))
@@ -192,9 +233,9 @@ class SharingTest:
         self._load_adapter("trained", self._adapter_link.path)
         self._request(self._b, self._trained)
 
-    def _retrain(self, like: str) -> None:
+    def _retrain(self, like: str, adapter: Variant | None = None) -> None:
         self._adapter_link.point_at(self._files.adapters[like])
-        self._cold[self._trained] = self._cold[self._files.adapter(like)]
+        self._cold[adapter or self._trained] = self._cold[self._files.adapter(like)]
 
     def _publish(self, like: str) -> None:
         """Makes an adapter's files the latest commit of HUB_ADAPTER. The engines are offline, so they find it in the Hub's cache."""

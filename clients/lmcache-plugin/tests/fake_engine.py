@@ -2,15 +2,22 @@
 
 import enum
 from collections.abc import Callable
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
 from kvctrl_lmcache._cache import _emptying
 from kvctrl_lmcache._hooks import wrap
-from kvctrl_lmcache._sharing import _checkpoint, _checksum, _generations, _keys, _ranks, _reset, _settings, _weights
+from kvctrl_lmcache._sharing import _adapter_reads, _checkpoint, _checksum, _generations, _keys, _plugins, _ranks, _reset, _settings, _weights
 
 Status = enum.Enum("Status", "WAITING RUNNING")
+
+
+@dataclass(eq=False)
+class Key:
+    chunk_hash: str
+    request_configs: dict[str, object] | None = None
 
 
 class Rank:
@@ -18,10 +25,11 @@ class Rank:
 
     def __init__(self, files: list[str], stores: tuple[str, ...]) -> None:
         self.weights, self.files, self.has_chunks = "old", files, True
-        self.vllm_config = self
+        self.vllm_config, self.parallel_config = self, SimpleNamespace()
         self.storage_manager = SimpleNamespace(storage_backends=dict.fromkeys(("LocalCPUBackend", *stores)))
         self.cache = _weights.Weights()
         self.adapter_ids: set[int] = set()
+        self.chunks: list[Key] = []  # of adapters
         self.obstacle: str | None = None
         self.checksums = self.hashings = 0
 
@@ -35,19 +43,21 @@ class Rank:
         self.hashings += is_needed
         return self.files if is_needed else []
 
-    def empty(self, identity: _weights.Identity) -> str | None:
+    def empty(self, identity: _weights.Identity, is_old: Callable[[Key], bool] = lambda _: True) -> str | None:
         with self.cache.changing_to(identity):
-            self.has_chunks = bool(self.obstacle)
+            if not self.obstacle:
+                self.has_chunks &= not is_old(Key("of the base model"))
+                self.chunks = [key for key in self.chunks if not is_old(key)]
         return self.obstacle
 
 
 class Executor:
-    __module__ = "vllm.v1.executor"
-
     def __init__(self, ranks: list[Rank], is_checksum_complete: bool, parallel: dict[str, object]) -> None:
         defaults = {"data_parallel_size": 1, "worker_cls": "vllm.v1.worker.gpu_worker.Worker", "worker_extension_cls": ""}
-        self.vllm_config = SimpleNamespace(lora_config=object(), parallel_config=SimpleNamespace(**(defaults | parallel)))
+        self.vllm_config = SimpleNamespace(lora_config=SimpleNamespace(max_cpu_loras=2), parallel_config=SimpleNamespace(**(defaults | parallel)))
         self.ranks = ranks
+        for rank in ranks:
+            rank.parallel_config = self.vllm_config.parallel_config
         self.is_checksum_complete = is_checksum_complete
         self.sleeping_tags: set[str] = set()
 
@@ -98,8 +108,11 @@ class Core:
     """Only the first rank gets new weights. The process's keys are those of the last engine that has started or changed."""
 
     def __init__(self, files: str | None = "files", stores: tuple[str, ...] = ("RemoteBackend",), is_checksum_complete: bool = True,
-                 has_mp_server: bool = False, **parallel: object) -> None:
+                 has_mp_server: bool = False, plugins: dict[str, object] | None = None, weights: str = "old", **parallel: object) -> None:
         self.first, self.last = ranks = [Rank([files] if files else [], stores) for _ in range(2)]
+        self.first.weights = weights
+        self.has_room = True  # Otherwise, vLLM looks requests up, but they keep waiting.
+        self.stores: list[Request] = []  # of the last step
         self.model_executor = Executor(ranks, is_checksum_complete, parallel)
         self.vllm_config = self.model_executor.vllm_config
         self.requests: dict[int, Request] = {}
@@ -109,6 +122,7 @@ class Core:
         executor = cast(Any, self.model_executor)
         with (mock.patch.multiple(_settings, switches_of=lambda _: set(), digest_basic=lambda *_: "basic", digest_further=lambda *_: "further",
                                   digest_layers=lambda _: "layers"),
+              mock.patch.object(_plugins, "_upstream", SimpleNamespace(get=lambda _: lambda _: plugins or {})),
               mock.patch.object(_weights, "describe_division", str), mock.patch.object(_checkpoint, "uses_mp_server", lambda _: has_mp_server)):
             _reset.initialize_from_config(lambda *_: None, executor, [])
             if not has_mp_server:
@@ -128,12 +142,27 @@ class Core:
 
     def _step(self) -> None:
         for request in self.requests.values():
+            if not request.num_computed_tokens:
+                _adapter_reads.look_up(lambda *_: 0, None, request)
+        scheduled = self.requests if self.has_room else {}
+        plan = [SimpleNamespace(req_id=name, token_ids=[], save_spec=SimpleNamespace(can_save=True)) for name in scheduled]
+        _adapter_reads.plan_step(lambda *_: SimpleNamespace(requests=plan), None, SimpleNamespace(num_scheduled_tokens=scheduled))
+        self.stores = [scheduled[each.req_id] for each in plan if each.save_spec.can_save]
+        for request in scheduled.values():
             request.num_computed_tokens, request.status = 1, Status.RUNNING
+            if isinstance(request.lora_request, Adapter):
+                self._add_lora(request.lora_request)
 
     def _add_lora(self, adapter: Adapter) -> bool:
         for rank in self.first, self.last:
+            if len(rank.adapter_ids - {adapter.lora_int_id}) == self.vllm_config.lora_config.max_cpu_loras:
+                rank.adapter_ids.remove(min(rank.adapter_ids))
             rank.adapter_ids.add(adapter.lora_int_id)
         return True
+
+    def _drop_adapters(self) -> None:
+        for rank in self.first, self.last:
+            rank.adapter_ids.clear()
 
     def _call(self, _method: object, weights: str | None = None) -> None:
         self.first.weights = weights or self.first.weights
@@ -144,6 +173,7 @@ class Core:
     wake_up = wrap(_wake_up, _reset.wake_up)
     step = wrap(_step, _reset.step)
     add_lora = wrap(_add_lora, _reset.add_lora)
+    drop_adapters = wrap(_drop_adapters, _reset.evict_adapters)
     add_request = wrap(lambda core, request: core.requests.setdefault(id(request), request), _reset.admit_request)
     call = wrap(_call, _reset.collective_rpc)
 

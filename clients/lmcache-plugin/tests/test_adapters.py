@@ -3,13 +3,15 @@
 import shutil
 import tempfile
 import unittest
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
+from weakref import WeakValueDictionary
 
-from fake_engine import Adapter, Core
-from kvctrl_lmcache._sharing import _adapters
+from fake_engine import Adapter, Core, Key
+from kvctrl_lmcache._sharing import _adapters, _digests, _labels
 from kvctrl_lmcache._sharing._weights import Incompatible
 
 
@@ -17,14 +19,28 @@ class AdaptersTest(unittest.TestCase):
     def setUp(self) -> None:
         self.home = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, self.home)
+        patch: Any = mock.patch.object(_labels, "_by_hash", WeakValueDictionary())
+        patch.start()
+        self.addCleanup(patch.stop)
         self.path = self.train("first")
         self.adapter = Adapter(self.path)
         self.core = Core()
         self.core.add_lora(self.adapter)
         self.first = self.core.serve(self.adapter)
+        self.chunk = self.store(self.first, "chunk")
+
+    def store(self, request: Any, chunk_hash: str) -> Key:
+        key = Key(chunk_hash, {_labels.NAME: _adapters.name_of(request.lora_request), _labels.FILES: request.kvctrl_adapter})
+        _labels.restore(key)
+        self.core.last.chunks.append(key)
+        return key
+
+    def add_other(self, number: int) -> Adapter:
+        self.core.add_lora(other := Adapter(self.train("first", f"other-{number}"), number))
+        return other
 
     def train(self, weights: str, name: str = "sql") -> str:
-        (self.home / name).mkdir(exist_ok=True)
+        (self.home / name).mkdir(parents=True, exist_ok=True)
         (self.home / "new").write_text(weights)
         (self.home / "new").replace(self.home / name / "adapter_model.safetensors")
         return str(self.home / name)
@@ -37,19 +53,19 @@ class AdaptersTest(unittest.TestCase):
         has_first_keys = cast(Any, request).kvctrl_adapter == cast(Any, self.first).kvctrl_adapter
         if not has_first_keys:
             self.assertNotEqual(request.block_hashes, self.first.block_hashes)
-        self.assertEqual(self.core.last.has_chunks, has_first_keys)
+            self.assertNotIn(self.chunk, self.core.last.chunks)
+        self.assertTrue(self.core.last.has_chunks, "the base model has lost its chunks")
         return "first" if has_first_keys else "new"
 
     def evict(self) -> None:
-        for rank in self.core.first, self.core.last:
-            rank.adapter_ids.clear()
+        self.core.drop_adapters()
 
     def test_equal_files_keep_their_chunks(self) -> None:
         for action in (lambda: self.core.add_lora(self.adapter), lambda: self.core.add_lora(Adapter(self.path, in_place=True)), self.evict,
                        self.core.pause, lambda: None):
             self.train("first")
             action()
-            self.assertEqual(self.outcome(), "first")
+            self.assertEqual((self.outcome(), self.core.last.chunks), ("first", [self.chunk]))
 
     def test_deleted_files_do_too(self) -> None:
         shutil.rmtree(self.path)
@@ -62,47 +78,90 @@ class AdaptersTest(unittest.TestCase):
         self.assertTrue(running.is_stale())
         self.assertEqual(self.outcome(), "new")
 
+    def test_new_files_leave_other_adapters_their_chunks(self) -> None:
+        kept = self.store(self.core.serve(self.add_other(2)), "of an adapter with equal files")
+        self.train("second")
+        self.core.add_lora(Adapter(self.path, in_place=True))
+        self.assertEqual(self.core.last.chunks, [kept])
+
     def test_ranks_keep_to_the_commit_that_was_added(self) -> None:
-        def read(adapter: Adapter) -> object:
-            return _adapters.load_adapter(lambda _, request: request.lora_path, None, adapter)
+        def read() -> str:
+            directory = _adapters.load_adapter(lambda _, request: request.lora_path, None, adapter)
+            return Path(str(directory), "adapter_model.safetensors").read_text()
 
-        first, second = self.train("first", "commit-1"), self.train("second", "commit-2")
-        hub = SimpleNamespace(get_adapter_absolute_path=mock.Mock(return_value=first))
-        with mock.patch.dict("sys.modules", {"vllm.lora.utils": hub}), mock.patch.dict(_adapters._directories):
+        def download(repository: str, revision: str = "") -> str:
+            commit = revision or commits[-1]
+            return self.train(commit, f"models--{repository.replace('/', '--')}/snapshots/{commit}")
+
+        commits = ["a" * 40]
+        hub = SimpleNamespace(get_adapter_absolute_path=download, snapshot_download=download)
+        with mock.patch.dict("sys.modules", {"vllm.lora.utils": hub, "huggingface_hub": hub}), mock.patch.dict(_adapters._directories):
             self.core.add_lora(adapter := Adapter("org/adapter", number=2))
-            hub.get_adapter_absolute_path.return_value = second
-            self.evict()
-            self.core.serve(adapter)
-            self.assertEqual((read(adapter), adapter.lora_path), (first, "org/adapter"))
+            digest = cast(Any, self.core.serve(adapter)).kvctrl_adapter
+            commits.append("b" * 40)
+            for is_pruned in False, True, False:
+                if is_pruned:
+                    shutil.rmtree(self.home / "models--org--adapter")
+                self.evict()
+                self.assertEqual((cast(Any, self.core.serve(adapter)).kvctrl_adapter, read()), (digest, commits[0]))
             self.core.add_lora(Adapter("org/adapter", number=2, in_place=True))
-            self.assertEqual(read(adapter), second)
-
-            shutil.rmtree(second)  # Another node keeps the Hub's cache elsewhere.
-            hub.get_adapter_absolute_path.return_value = own_copy = self.train("second", "elsewhere")
-            self.assertEqual(read(adapter), own_copy)
-            hub.get_adapter_absolute_path.return_value = self.train("third", "commit-3")
-            self.assertEqual(read(adapter), own_copy)
+            self.assertEqual((read(), adapter.lora_path), (commits[1], "org/adapter"))
 
     def test_load_after_an_unload(self) -> None:
         self.train("second")
         self.core.add_lora(second := Adapter(self.path, number=2))
         self.assertEqual((self.outcome(second), self.outcome()), ("new", "none"))
 
-    def test_new_files_are_in_doubt_until_the_ranks_must_read_them(self) -> None:
+    def test_new_files_count_only_once_the_ranks_must_read_them(self) -> None:
         self.train("second")
-        with self.assertLogs("kvctrl_lmcache", "WARNING"):
-            self.assertEqual(self.outcome(), "none")
         self.core.add_lora(self.adapter)  # The ranks already have it.
-        self.assertEqual(self.outcome(), "none")
-        self.evict()
-        self.assertEqual(self.outcome(), "new")
+        self.assertEqual(self.outcome(), "first")
+        for number in 2, 3:
+            self.core.serve(Adapter(self.train("other", f"other-{number}"), number))
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            self.assertEqual(self.outcome(), "new")
 
-    def test_files_that_change_while_a_request_waits(self) -> None:
+    def test_files_that_change_before_a_lookup(self) -> None:
         waiting = self.core.admit(self.adapter)
+        self.evict()
         self.train("second")
+        self.core.has_room = False
         with self.assertLogs("kvctrl_lmcache", "WARNING"):
             self.core.step()
         self.assertTrue(waiting.is_stale())
+
+    def test_files_that_change_between_a_lookup_and_the_step(self) -> None:
+        self.evict()
+        waiting, base = self.core.admit(self.adapter), self.core.admit()
+        self.core.has_room = False
+        self.core.step()
+        self.train("second")
+        self.core.has_room = True
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            self.core.step()
+        self.assertEqual((waiting.is_stale(), self.core.stores), (True, [base]))
+
+    def test_adapter_that_a_step_may_evict_and_read_again(self) -> None:
+        self.add_other(2)
+        running = self.core.admit(self.adapter)
+        self.core.step()
+        self.train("second")
+        self.core.admit(Adapter(self.train("third", "other-3"), 3))
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            self.core.step()
+        self.assertTrue(running.is_stale())
+
+    def test_files_are_examined_only_before_the_ranks_read_them(self) -> None:
+        other = self.add_other(2)
+        with mock.patch.object(_digests, "examine", wraps=_digests.examine) as examine:
+            for adapter in self.adapter, other, self.adapter:
+                self.core.serve(adapter)
+            examine.assert_not_called()
+            self.evict()
+            self.core.admit(self.adapter)
+            for self.core.has_room in [False] * 10 + [True] * 10:
+                self.core.step()
+            self.assertEqual(examine.call_count, 2)  # when the request arrives, and when it is scheduled
 
     def test_adapter_that_is_replaced_from_another_path(self) -> None:
         self.core.add_lora(other := Adapter(self.train("second", "other"), in_place=True))
@@ -125,15 +184,27 @@ class AdaptersTest(unittest.TestCase):
         with self.assertLogs("kvctrl_lmcache", "WARNING"):
             self.assertTrue(self.core.serve(Adapter("/missing", number=3)).is_stale())
 
-    def test_move_needs_equal_files_only_for_the_adapters_that_both_engines_know(self) -> None:
-        source = self.core.last.cache.identity
+    def test_move_compares_only_the_adapters_of_its_chunks(self) -> None:
+        def source(chunk_hash: str) -> Any:
+            _labels.restore(key := Key(chunk_hash))  # as a command makes it from tokens
+            return replace(self.core.last.cache.identity, adapters=_labels.adapters_of([key]))
+
+        of_base, of_adapter = source("another"), source("chunk")
         self.train("second")
         destination = Core()
-        with destination.last.cache.accepting(source):
-            pass
+        with destination.last.cache.accepting(of_adapter):
+            _labels.assign(moved := Key("chunk"), of_adapter.adapters)
+            destination.last.chunks.append(moved)
+        self.assertEqual(destination.last.cache.identity.adapters, {})
         destination.add_lora(self.adapter)
-        self.assertFalse(destination.last.has_chunks, "the move may have brought chunks of the first files")
-        self.assertRaisesRegex(Incompatible, f"other files for the adapter sql={self.path}", destination.last.cache.check, source)
+        self.assertEqual((destination.last.chunks, destination.last.has_chunks), ([], True))
+        destination.last.cache.check(of_base)
+        self.assertRaisesRegex(Incompatible, f"other files for the adapter sql={self.path}", destination.last.cache.check, of_adapter)
+
+    def test_label_ends_with_the_last_key(self) -> None:
+        self.core.last.chunks.clear()
+        del self.chunk
+        self.assertEqual(len(_labels._by_hash), 0)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from typing import Any, cast
 from unittest import mock
 
 from kvctrl_lmcache._lmcache import Metadata
-from kvctrl_lmcache._sharing import _keys
+from kvctrl_lmcache._sharing import _keys, _labels
 from kvctrl_lmcache._sharing._weights import Identity
 
 SNAPSHOT = "/home/vllm/.cache/huggingface/hub/models--Qwen--Qwen2.5-7B-Instruct/snapshots/" + "a09a3545" * 5
@@ -39,6 +39,7 @@ class KeysTest(unittest.TestCase):
 
 @dataclass
 class Key:
+    chunk_hash = 1
     model_name: str
     request_configs: dict[str, str] | None = None
 
@@ -65,7 +66,7 @@ class SharedKeysTest(unittest.TestCase):
 
     def name_in(self, store: str, origin: str = "files", adapter: str | None = None) -> str:
         _keys.set_identity(Identity("settings", origin=origin))
-        key = Key(name(), adapter and {_keys.ADAPTER: adapter} or None)
+        key = Key(name(), adapter and {_labels.FILES: adapter} or None)
         self.stores[store].batched_contains([key])
         self.stores[store].contains(key, True)
         self.assertEqual(key.model_name, name())

@@ -152,25 +152,28 @@ class StartTest(unittest.TestCase):
         engines = Core(stores=()), Core(), Core(stores=(), has_mp_server=True)
         self.assertEqual([core.first.hashings for core in engines], [0, 1, 1])
 
-    def test_engine_with_an_mp_server_does_not_read_its_weights_until_they_can_change(self) -> None:
-        for steps in "call-update request", "pause update resume", "embed update reset", "call-handles update reset":
+    def test_engine_with_an_mp_server_follows_every_kind_of_update(self) -> None:
+        for steps in "call-update request", "pause update resume", "update reset", "call-handles update reset":
             core = Core(stores=(), has_mp_server=True)
             name = _names.get_model_name(lambda: "org/model")
             self.assertRegex(name, r"^org/model~kv[0-9a-f]{16}$")
-            run(core, "request")
-            self.assertEqual(core.first.checksums, 0)
-            run(core, steps)
+            run(core, f"request {steps}")
             self.assertNotEqual(_names.get_model_name(lambda: "org/model"), name, steps)
             run(core, "call-restore request")
             self.assertEqual(_names.get_model_name(lambda: "org/model"), name, steps)
 
-    def test_engine_with_custom_ranks_notices_an_update_that_nothing_announces(self) -> None:
-        for option in "worker_cls", "worker_extension_cls":
-            custom: dict[str, Any] = {option: "trainer.Receiver"}
-            core = Core(stores=(), has_mp_server=True, **custom)
-            name = _names.get_model_name(lambda: "org/model")
-            run(core, "request update reset")
-            self.assertNotEqual(_names.get_model_name(lambda: "org/model"), name, option)
+    def test_foreign_code_sets_an_engine_apart_by_its_name_and_by_the_weights(self) -> None:
+        merger: dict[str, Any] = {"plugins": {"merger": SimpleNamespace(__module__="deltas.merger")}}
+        engines: list[dict[str, Any]] = [{}, merger, merger, merger | {"weights": "merged"}, {"worker_cls": "trainer.Worker"},
+                                         {"worker_extension_cls": "trainer.Receiver"}]
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            keys = [Core(**options).shared_keys for options in engines]
+        self.assertEqual([keys.index(key) for key in keys], [0, 1, 1, 3, 4, 5])
+
+    def test_plugins_that_leave_the_weights_alone_change_no_key(self) -> None:
+        plugins: dict[str, object] = {name: SimpleNamespace(__module__=name) for name in ("vllm.plugins.lora_resolvers", "kvctrl_lmcache")}
+        plugins["metrics"] = SimpleNamespace(__module__="metrics", changes_weights=False)
+        self.assertEqual(Core(plugins=plugins, weights="arranged by another GPU").shared_keys, Core().shared_keys)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,9 @@
 """Tests the digests by which a move's destination decides whether the source has the same weights and settings."""
 
+import tempfile
 import threading
 import unittest
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
@@ -102,6 +104,24 @@ class IdentityTest(unittest.TestCase):
             settings(cache={"mamba_cache_dtype": "auto", "kv_cache_dtype_skip_layers": []}),
         }
         self.assertEqual(digests, {settings()})
+
+    def test_branch_stays_at_the_commit_that_vllm_has_resolved(self) -> None:
+        branch = type("ResolvedRevision", (str,), {"resolved": "first"})("new rope")
+        self.assertEqual(settings(revision=branch), settings())
+
+    def test_files_that_change_during_the_start_are_shared_with_nobody(self) -> None:
+        def start(name: str, contents: str) -> tuple[str, str]:
+            with tempfile.TemporaryDirectory() as directory:
+                Path(directory, "config.json").write_text("{}")
+                model = SimpleNamespace(model=directory, hf_config_path=None, trust_remote_code=False)
+                _settings.read_config(lambda _: None, model)
+                Path(directory, name).write_text(contents)
+                return settings(**vars(model))
+
+        self.assertEqual(start("config.json", "{}"), start("README.md", "new"))
+        for name in "config.json", "preprocessor_config.json":
+            with self.assertLogs("kvctrl_lmcache", "WARNING"):
+                self.assertNotEqual(start(name, "[]"), start(name, "[]"))
 
     def test_different_settings(self) -> None:
         digests = [

@@ -55,3 +55,6 @@ def register() -> None:
     if Path("damageable").exists():
         allow_damaged_loads()
         allow_damaged_transfers()
+
+
+register.changes_weights = False  # type: ignore[attr-defined]

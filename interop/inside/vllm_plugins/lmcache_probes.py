@@ -252,3 +252,6 @@ def register() -> None:
         watch_awaited_stores()
         if not os.environ.get("TEST_WITHOUT_SWITCHES"):
             plugin_switches.install()
+
+
+register.changes_weights = False  # type: ignore[attr-defined]

@@ -192,3 +192,6 @@ def register() -> None:
     install = installers.get(os.environ.get("TEST_FAMILY", ""))
     if install:
         install()
+
+
+register.changes_weights = False  # type: ignore[attr-defined]

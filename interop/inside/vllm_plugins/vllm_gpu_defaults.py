@@ -103,3 +103,6 @@ def register() -> None:
         report_settings()
         sample_with_pytorch()
         speed_up_interpreter()
+
+
+register.changes_weights = False  # type: ignore[attr-defined]

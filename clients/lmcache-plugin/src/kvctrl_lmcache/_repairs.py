@@ -122,6 +122,7 @@ REPAIRS = (
 
     # Both connectors
     Repair(EARLY | CONNECTOR | MP, "Keys do not cover the files of the weights and adapters",
+           Wrap("ModelConfig.__post_init__", "_sharing._settings.read_config"),
            Wrap("BaseModelLoader.load_model", "_sharing._checkpoint.load_model"),
            Wrap("DefaultModelLoader._prepare_weights", "_sharing._checkpoint.prepare_weights"),
            Wrap("RunaiModelStreamerLoader._prepare_weights", "_sharing._checkpoint.prepare_weights"),
@@ -132,6 +133,9 @@ REPAIRS = (
     Repair(CONNECTOR | MP, "New weights and retrained adapters hit the old chunks, even after a reset, which reports success",
            Wrap("EngineCore.collective_rpc", "_sharing._reset.collective_rpc"),
            Wrap("EngineCore.add_lora", "_sharing._reset.add_lora"),
+           Wrap("EngineCore.remove_lora", "_sharing._reset.evict_adapters"),
+           Wrap("EngineCore.execute_dummy_batch", "_sharing._reset.evict_adapters"),
+           Wrap("EngineCore.sleep", "_sharing._reset.evict_adapters"),
            Wrap("EngineCore.add_request", "_sharing._reset.admit_request"),
            Wrap("EngineCore.step", "_sharing._reset.step"),
            Wrap("EngineCore.step_with_batch_queue", "_sharing._reset.step"),
@@ -221,6 +225,9 @@ REPAIRS = (
            Wrap("LMCacheConnectorV1Impl.build_connector_meta", "_reports._counting.build_connector_meta"),
            Wrap("LMCacheConnectorV1Impl.start_load_kv", "_reports._counting.start_load_kv"),
            Wrap("LMCacheEngine.lookup", "_reports._counting.lookup")),
+    Repair(CONNECTOR, "A rank reads the new files of an evicted adapter, and stores its chunks under the old keys",
+           Wrap("LMCacheConnectorV1Impl.get_num_new_matched_tokens", "_sharing._adapter_reads.look_up"),
+           Wrap("LMCacheConnectorV1Impl.build_connector_meta", "_sharing._adapter_reads.plan_step")),
 
     # The MP connector
     Repair(MP, "LMCache's connector crashes without this class, which vLLM 0.36 lacks",
@@ -230,6 +237,9 @@ REPAIRS = (
     Repair(MP, "Keys cover neither the weights nor the settings",
            Wrap("mp_connector.get_dcp_decorated_model_name", "_mp._names.get_model_name"),
            Wrap("LMCacheMPWorkerAdapter._send_register_kv_caches_request", "_mp._names.register")),
+    Repair(MP, "A rank reads the new files of an evicted adapter, and stores its chunks under the old keys",
+           Wrap("LMCacheMPConnector.get_num_new_matched_tokens", "_sharing._adapter_reads.look_up"),
+           Wrap("LMCacheMPConnector.build_connector_meta", "_sharing._adapter_reads.plan_mp_step")),
     Repair(MP, "The ranks on different servers of one engine have equal keys",
            Wrap("LMCacheMPSchedulerAdapter.__init__", "_mp._names.name_lookups"),
            Wrap("LMCacheMPWorkerAdapter.__init__", "_mp._names.name_rank")),

@@ -81,6 +81,7 @@ NAMES = {
     "LMCacheDrivenTransferContext": "lmcache.v1.multiprocess.transfer_context.worker_transfer:LMCacheDrivenTransferContext",
     "MessageQueueClient": "lmcache.v1.multiprocess.transport.zmq_impl.mq:MessageQueueClient",
     # vLLM
+    "ModelConfig": "vllm.config.model:ModelConfig",
     "SpeculativeConfig": "vllm.config.speculative:SpeculativeConfig",
     "KVConnectorFactory": f"{_CONNECTORS}.factory:KVConnectorFactory",
     "KVConnectorBase_V1": f"{_CONNECTORS}.v1.base:KVConnectorBase_V1",
@@ -92,6 +93,7 @@ NAMES = {
     "RunaiModelStreamerLoader": f"{_LOADERS}.runai_streamer_loader:RunaiModelStreamerLoader",
     "MODELS_CONFIG_MAP": "vllm.model_executor.models.config:MODELS_CONFIG_MAP",
     "get_offloader": "vllm.model_executor.offloader.base:get_offloader",
+    "load_plugins_by_group": "vllm.plugins:load_plugins_by_group",
     "get_hf_file_bytes": "vllm.transformers_utils.repo_utils:get_hf_file_bytes",
     "get_hf_file_to_dict": "vllm.transformers_utils.repo_utils:get_hf_file_to_dict",
     "get_ip": "vllm.utils.network_utils:get_ip",

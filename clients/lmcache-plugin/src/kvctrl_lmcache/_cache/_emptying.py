@@ -3,9 +3,10 @@
 import asyncio
 import concurrent.futures
 import time
+from collections.abc import Callable
 from typing import cast
 
-from .._lmcache import CPU, DISK, DiskBackend, Engine
+from .._lmcache import CPU, DISK, DiskBackend, Engine, Key
 from .._sharing import _weights
 from . import _cpu, _disk, _lookups, _pins
 
@@ -17,15 +18,15 @@ def weights(engine: Engine) -> _weights.Weights:
     return _weights.Weights() if cpu is None else _weights.of(cpu)
 
 
-def empty(engine: Engine, identity: _weights.Identity) -> str | None:
-    """Empties the memory and the disk for chunks of this identity, or returns the reason why some chunks may have survived.
+def empty(engine: Engine, identity: _weights.Identity, is_old: Callable[[Key], bool] = lambda _: True) -> str | None:
+    """Removes the old chunks, and accepts those of this identity. It returns the reason why some old ones may have survived.
 
     It waits for the running command, which could restore chunks.
     """
 
     def remove() -> str | None:
         with weights(engine).changing_to(identity):
-            return _remove_all(engine)
+            return _remove(engine, is_old)
 
     async def between_commands() -> str | None:
         return remove()
@@ -39,28 +40,28 @@ def empty(engine: Engine, identity: _weights.Identity) -> str | None:
         return "a command or the disk is still busy"
 
 
-def _remove_all(engine: Engine) -> str | None:
+def _remove(engine: Engine, is_old: Callable[[Key], bool]) -> str | None:
     backends = engine.storage_manager.storage_backends
     if CPU in backends:
         cpu = engine.storage_manager.local_cpu_backend
-        keys = cpu.get_keys()
+        keys = list(filter(is_old, cpu.get_keys()))
         _pins.cut(cpu, keys)
         _cpu.evict(cpu, keys)
     _lookups.release_all(engine)  # A lookup that has timed out may still be running, but it can no longer find those chunks.
-    if DISK in backends and not _empty_disk(engine, cast(DiskBackend, backends[DISK])):
+    if DISK in backends and not _empty_disk(engine, cast(DiskBackend, backends[DISK]), is_old):
         return "the disk is still in use"
     return None
 
 
-def _empty_disk(engine: Engine, disk: DiskBackend) -> bool:
+def _empty_disk(engine: Engine, disk: DiskBackend, is_old: Callable[[Key], bool]) -> bool:
     deadline = time.monotonic() + RESET_SECONDS
     while True:
-        is_writing = bool(disk.disk_worker.put_tasks)
+        is_writing = any(map(is_old, list(disk.disk_worker.put_tasks)))
         with disk.disk_lock:
-            keys = list(disk.dict)
+            keys = list(filter(is_old, disk.dict))
         _pins.cut(disk, keys)
         _disk.discard(disk, keys)
-        if not is_writing and not disk.dict:
+        if not is_writing and not any(key in disk.dict for key in keys):
             return True
         if time.monotonic() > deadline:
             return False

@@ -10,7 +10,7 @@ import json
 from collections.abc import Container, Mapping
 
 from .._lmcache import Engine, Key
-from .._sharing import _weights
+from .._sharing import _labels, _weights
 
 KEY_FORMAT, MARKS_LOSSY = "kvctrl_key_format", "kvctrl_marks_lossy"
 CAPABILITIES = {KEY_FORMAT: 2, MARKS_LOSSY: True}  # the fields that a destination adds to its response to a probe
@@ -34,9 +34,9 @@ def describe(engine: Engine) -> dict[str, str]:
     }
 
 
-def describe_source(engine: Engine) -> dict[str, str]:
+def describe_source(engine: Engine, keys: list[Key]) -> dict[str, str]:
     """Only a move can carry an adapter's chunks, because a request with an adapter does not read from peers."""
-    return describe(engine) | {"adapters": json.dumps(_weights.of(engine.storage_manager.local_cpu_backend).identity.adapters)}
+    return describe(engine) | {"adapters": json.dumps(_labels.adapters_of(keys))}
 
 
 def weights_in(description: Mapping[str, str]) -> _weights.Identity:

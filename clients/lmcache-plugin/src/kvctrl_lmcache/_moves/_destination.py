@@ -12,7 +12,7 @@ from .. import _upstream
 from .._cache import _cpu, _lossy
 from .._lmcache import Entry, GetRequest, P2PBackend, PutRequest
 from .._peers import _links
-from .._sharing import _weights
+from .._sharing import _labels, _weights
 from .._worker._fence import Name, name_of
 from . import _compatibility, _transfer
 
@@ -55,9 +55,11 @@ async def _store(p2p: P2PBackend, request: PutRequest) -> int:
             async with _links.transferring(p2p.transfer_channel, request.sender_id, PROBE_SECONDS):
                 pages = await _allocate(p2p, [request.offsets[i] for i in missing])
                 await _transfer.pull(p2p, request.sender_id, [request.mem_indexes[i] for i in missing], pages)
+            source = _compatibility.weights_in(request.kvctrl_source)
             for i, page in zip(missing, pages, strict=True):
                 _cpu.set_lossy(page, i in lossy)
-            with _weights.of(cpu).accepting(_compatibility.weights_in(request.kvctrl_source)):  # The weights may have changed during the transfer.
+                _labels.assign(keys[i], source.adapters)
+            with _weights.of(cpu).accepting(source):  # The weights may have changed during the transfer.
                 cpu.batched_submit_put_task([keys[i] for i in missing], pages)
         return len(missing)
     finally:

@@ -84,7 +84,7 @@ def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, 
     route = _routes.to(protocol, p2p, peer)
     request = protocol.BatchedLookupAndPutMsg(
         sender_id=route.link,
-        kvctrl_source=_compatibility.describe_source(engine),
+        kvctrl_source=_compatibility.describe_source(engine, keys),
         kvctrl_instance=destination.instance,
         kvctrl_worker=destination.worker,
         keys=[key.to_string() for key in keys],

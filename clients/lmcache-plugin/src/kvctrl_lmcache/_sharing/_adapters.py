@@ -1,17 +1,19 @@
 """Tracks the files from which the ranks have loaded each LoRA adapter. vLLM identifies an adapter only by its name and path.
 
 The ranks read the files when the adapter is added, and again whenever it has been evicted, which by default happens at every switch
-between two adapters. Once the files have changed, nobody knows which weights a step will use. The adapter is then in doubt, and its
-requests bypass LMCache, until it is certain that the ranks read the files again.
+between two adapters. The files are examined only then, so an adapter in memory costs no I/O. If they change while requests wait for
+that read, the adapter is in doubt, and its requests bypass LMCache, until it is certain that the ranks read the files again.
 
 For an adapter from the Hub, the ranks would fetch the latest commit at every read. They keep to the one that was added instead.
 """
 
 import copy
+import importlib
 import logging
 import os
+import re
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from .. import _upstream
@@ -44,10 +46,11 @@ def set_directory(_worker: RankWorker, name: str, directory: str) -> None:
 
 
 def load_adapter(original: Callable[..., object], manager: object, adapter: Adapter) -> object:
-    """Has a rank read the files that the scheduler has examined. A rank on another node downloads its own copy once."""
+    """Has a rank read the files that the scheduler has examined. On another node, or after a cleanup, it downloads the same commit."""
     if (name := name_of(adapter)) in _directories:
         if not os.path.isdir(_directories[name]):
-            _directories[name] = _download(adapter)
+            commit = _commit_of(adapter, _directories[name])
+            _directories[name] = _download_commit(adapter, commit) if commit else _download(adapter)
         adapter = copy.copy(adapter)
         adapter.lora_path = _directories[name]
     return original(manager, adapter)
@@ -68,34 +71,74 @@ class Adapters:
 
     def __init__(self, config: object) -> None:
         self._options = [str(getattr(config, name, None)) for name in OPTIONS]
+        self._capacity = getattr(config, "max_cpu_loras", None) or 0
         self._by_name: dict[str, Loaded] = {}
+        self._in_memory: set[int] | None = None  # the IDs that the ranks have once they have run the scheduled steps, if known
+        self._checked: set[str] = set()  # since the last step
+        self._is_reading = False  # The step that is being scheduled has the ranks read an adapter.
 
     def digests(self) -> dict[str, str]:
         return {name: loaded.digest for name, loaded in self._by_name.items() if not loaded.is_in_doubt}
 
+    def forget_memory(self) -> None:
+        """The ranks may have loaded or evicted adapters."""
+        self._in_memory = None
+
+    def in_memory(self, engine: Listener) -> set[int]:
+        if self._in_memory is None:
+            self._in_memory = engine.loaded_ids()
+        return self._in_memory
+
     def add(self, adapter: Adapter, load: Callable[[], bool], engine: Listener) -> bool:
         """Has the ranks load an adapter. Each API server adds those of --lora-modules, but the ranks read them only once."""
-        if not adapter.load_inplace and adapter.lora_int_id in engine.loaded_ids():
+        if not self._will_be_read(adapter, engine):
             return load()
         directory = _locate(adapter, engine)
         files = _examine(directory)
+        self.forget_memory()
         result = load()
         self._record(adapter, directory, files, engine)
         return result
 
     def of_request(self, adapter: Adapter, engine: Listener) -> Loaded | None:
         """Returns None if the adapter is in doubt. Programs that embed vLLM need not add an adapter before they use it."""
-        self.check(adapter, engine)
-        if adapter.load_inplace or (self._certain(adapter) is None and adapter.lora_int_id not in engine.loaded_ids()):
-            known = self._by_name.get(name_of(adapter))
-            directory = known.directory if known and not adapter.load_inplace else _locate(adapter, engine)
-            self._record(adapter, directory, _examine(directory), engine)
+        if self._will_be_read(adapter, engine):
+            self._check(adapter, engine)
+            if adapter.load_inplace or self._certain(adapter) is None:
+                known = self._by_name.get(name_of(adapter))
+                directory = known.directory if known and not adapter.load_inplace else _locate(adapter, engine)
+                self._record(adapter, directory, _examine(directory), engine)
         return self._certain(adapter)
 
-    def check(self, adapter: Adapter, engine: Listener) -> None:
-        """Notices new files. Those that are deleted cannot be read again, so they change nothing."""
-        loaded = self._certain(adapter)
-        if loaded is None or not (files := _examine(loaded.directory)) or _are_same(files, loaded.files):
+    def before_lookup(self, adapter: Adapter, engine: Listener) -> None:
+        if self._will_be_read(adapter, engine) and name_of(adapter) not in self._checked:
+            self._check(adapter, engine)
+
+    def before_step(self, adapters: Collection[Adapter], engine: Listener) -> None:
+        """To make room for one of a step's adapters, a rank can evict another, and then read that again too."""
+        if any(self._will_be_read(adapter, engine) for adapter in adapters):
+            is_full = len(self.in_memory(engine) | {adapter.lora_int_id for adapter in adapters}) > self._capacity
+            for adapter in adapters:
+                if (is_full or self._will_be_read(adapter, engine)) and name_of(adapter) not in self._checked:
+                    self._check(adapter, engine)
+            self._is_reading = True
+
+    def end_step(self) -> None:
+        self._checked.clear()
+        if self._is_reading:
+            self._is_reading = False
+            self.forget_memory()
+
+    def _will_be_read(self, adapter: Adapter, engine: Listener) -> bool:
+        return bool(adapter.load_inplace) or adapter.lora_int_id not in self.in_memory(engine)
+
+    def _check(self, adapter: Adapter, engine: Listener) -> None:
+        """Notices new files. A rank restores those of a commit if they are deleted."""
+        if (loaded := self._certain(adapter)) is None:
+            return
+        self._checked.add(name_of(adapter))
+        files = _examine(loaded.directory)
+        if _are_same(files, loaded.files) or (not files and _commit_of(adapter, loaded.directory)):
             return
         if self._digest(adapter, files) == loaded.digest:
             loaded.files = files
@@ -145,6 +188,16 @@ class Adapters:
 def _download(adapter: Adapter) -> str:
     """Returns the directory of an adapter, whose path can also name a repository of the Hub."""
     return str(_upstream.get("get_adapter_absolute_path")(adapter.lora_path))
+
+
+def _commit_of(adapter: Adapter, directory: str) -> str | None:
+    """Returns None unless the directory is a snapshot of the repository that the adapter's path names."""
+    match = re.search(rf"/models--{re.escape(adapter.lora_path.replace('/', '--'))}/snapshots/([0-9a-f]{{40}})/?$", directory)
+    return match[1] if match else None
+
+
+def _download_commit(adapter: Adapter, commit: str) -> str:
+    return str(importlib.import_module("huggingface_hub").snapshot_download(adapter.lora_path, revision=commit))
 
 
 def _locate(adapter: Adapter, engine: Listener) -> str:

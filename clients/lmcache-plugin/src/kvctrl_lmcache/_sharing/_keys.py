@@ -15,12 +15,10 @@ from typing import Any
 from .._cache import _lookups
 from .._hooks import wrap
 from .._lmcache import OWN_BACKENDS, Key, Metadata, TokenDatabase
-from . import _weights
+from . import _labels, _weights
 
 # LMCache's cache server limits a key to 150 bytes, and its other parts can take 84. File systems have limits too.
 PATH_LENGTH = 48
-# The parameter of a request that holds the digest of its adapter. LMCache passes on only a client's parameters that begin with "lmcache.".
-ADAPTER = "kvctrl.adapter"
 # The methods of StorageBackendInterface that take a key, or a list of them.
 KEYED_METHODS = ("contains", "batched_contains", "batched_async_contains", "exists_in_put_tasks", "batched_submit_put_task",
                  "async_batched_submit_put_task", "get_blocking", "get_non_blocking", "batched_get_blocking", "batched_get_non_blocking",
@@ -52,11 +50,12 @@ def _name(path: str, shape: tuple[int, ...], *identity: str) -> str:
 def make_key_by_hash(original: Callable[..., Key], database: TokenDatabase, *args: object, **kwargs: object) -> Key:
     key = original(database, *args, **kwargs)
     key.model_name = model_name(database.metadata)
+    _labels.restore(key)
     return shared_key(database.metadata, key) if _is_asking_store.get() else key
 
 
 def shared_key(metadata: Metadata, key: Key) -> Key:
-    adapter = (key.request_configs or {}).get(ADAPTER, "")
+    adapter = (key.request_configs or {}).get(_labels.FILES, "")
     shared = copy.copy(key)
     shared.model_name = _name(metadata.model_name, tuple(metadata.kv_shape), _shared, str(adapter))
     return shared

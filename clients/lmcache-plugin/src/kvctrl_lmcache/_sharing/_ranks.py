@@ -1,11 +1,12 @@
 """What the scheduler asks of each rank, when the engine starts and when its weights may have changed."""
 
+from functools import partial
 from weakref import WeakSet
 
 from .._cache import _emptying
 from .._lmcache import OWN_BACKENDS, Connector, Engine, RankWorker
 from .._mp import _names
-from . import _checkpoint, _checksum, _keys, _settings, _weights
+from . import _checkpoint, _checksum, _keys, _labels, _settings, _weights
 
 connectors: WeakSet[Connector] = WeakSet()  # the in-process ones of this process: the scheduler's, a rank's, or both
 
@@ -47,6 +48,15 @@ def loaded_adapters(worker: RankWorker) -> set[int]:
 def add_adapter(_worker: RankWorker, name: str, files: str) -> bool:
     engine = _storing_engine()
     return engine is None or _emptying.weights(engine).add_adapter(name, files)
+
+
+def replace_adapter(_worker: RankWorker, name: str, files: str) -> str | None:
+    """Removes the chunks from other files of an adapter. It returns why some may have survived."""
+    engine = _storing_engine()
+    if engine is None:
+        return None
+    identity = _emptying.weights(engine).identity.with_adapter(name, files)
+    return _emptying.empty(engine, identity, partial(_labels.has_other_files, name, files))
 
 
 def change(_worker: RankWorker, identity: _weights.Identity, layers: str) -> str | None:

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from .._cache import _lookups
 from .._lmcache import Adapter, CacheLayout, EmbeddingClient, EngineCore, Executor, Request
 from .._worker import _exit, _nodes
-from . import _checkpoint, _ranks
+from . import _adapter_reads, _checkpoint, _ranks
 from ._tracker import Tracker, ask_ranks
 
 # The beginnings of the methods after which no checksum is needed. vLLM 0.36 calls has_incomplete_weight_update to see if it is ready.
@@ -41,7 +41,6 @@ def init_kv_output_aggregator(original: Callable[..., None], executor: Executor,
     _nodes.connect(executor)
     if executor not in _trackers:
         _trackers[executor] = Tracker(executor)
-    _trackers[executor].measure(executor)  # for moves
     _trackers[executor].start(executor)
     _exit.mark_started()
     ask_ranks(executor, _exit.mark_started)
@@ -53,16 +52,14 @@ def embed(original: Callable[..., None], client: EmbeddingClient, *args: object,
     executor = client.engine_core.model_executor
     if tracker := _trackers.get(executor):
         tracker.is_embedded = True
-        tracker.measure(executor)
 
 
 def collective_rpc(original: Callable[..., object], core: EngineCore, method: object, *args: object, **kwargs: object) -> object:
     """Worker extensions choose their own names, so nearly any method counts as a possible update."""
     tracker = _trackers.get(core.model_executor)
-    if tracker:
-        tracker.measure(core.model_executor)  # Even a harmless call can return handles through which its caller writes the weights later.
     if tracker and not (isinstance(method, str) and method.startswith(HARMLESS_CALLS)):
         tracker.is_verified, tracker.was_called = False, True
+        tracker.adapters.forget_memory()
         if isinstance(method, str) and ADAPTER_CALLS.search(method):
             tracker.adapters.doubt_all(f"the ranks have run {method}", tracker.listener(core))
     return original(core, method, *args, **kwargs)
@@ -71,6 +68,13 @@ def collective_rpc(original: Callable[..., object], core: EngineCore, method: ob
 def add_lora(original: Callable[..., bool], core: EngineCore, adapter: Adapter) -> bool:
     tracker, load = _trackers.get(core.model_executor), partial(original, core, adapter)
     return tracker.adapters.add(adapter, load, tracker.listener(core)) if tracker else load()
+
+
+def evict_adapters(original: Callable[..., object], core: EngineCore, *args: object, **kwargs: object) -> object:
+    """Wraps the other calls that can change which adapters the ranks have. An idle data-parallel rank drops them all."""
+    if tracker := _trackers.get(core.model_executor):
+        tracker.adapters.forget_memory()
+    return original(core, *args, **kwargs)
 
 
 def admit_request(original: Callable[..., None], core: EngineCore, request: Request, *args: object, **kwargs: object) -> None:
@@ -85,9 +89,10 @@ def step(original: Callable[..., object], core: EngineCore, *args: object, **kwa
     if tracker and core.scheduler.has_unfinished_requests():
         if not tracker.is_verified:
             verify_weights(tracker, core)
-        if core.vllm_config.lora_config is not None:
-            tracker.check_adapters(core)
         tracker.has_blocks = True
+        if core.vllm_config.lora_config is not None:
+            with _adapter_reads.stepping(tracker, core):
+                return original(core, *args, **kwargs)
     return original(core, *args, **kwargs)
 
 

@@ -37,7 +37,7 @@ from .._lmcache import (
     VllmConnector,
 )
 from .._peers import _deferral
-from . import _generations, _keys, _scope
+from . import _adapters, _generations, _labels, _scope
 
 NULL_BLOCK = 0  # vLLM's stand-in for the blocks before a sliding window
 MOCK_PREFIX = "mock_req"  # LMCache tracks no request with such an ID, and crashes at its second step. Clients can choose IDs.
@@ -142,7 +142,9 @@ def _mask_of(connector: Connector, request: Request) -> _scope.Mask | None:
 def _parameters(request: Request, configs: dict[str, object] | None) -> dict[str, object] | None:
     """Returns what LMCache attaches to the request's keys."""
     configs = _scope.without_tags(configs)
-    return configs if request.lora_request is None else (configs or {}) | {_keys.ADAPTER: request.kvctrl_adapter}
+    if request.lora_request is None:
+        return configs
+    return (configs or {}) | {_labels.NAME: _adapters.name_of(request.lora_request), _labels.FILES: request.kvctrl_adapter}
 
 
 @contextlib.contextmanager

@@ -1,13 +1,17 @@
 """Digests the settings that change an engine's KV cache. Call these functions at the start, because the files may be replaced later.
 
-The basic settings are part of an engine's own keys, and the previous release's plugin compares them too, so their digest must not change.
+Any change to a digest makes shared stores start cold, and ends the moves and reads between engines with the old and the new plugin.
 """
 
+import contextlib
 import glob
 import hashlib
+import logging
 import os
 import re
-from collections.abc import Iterable, Mapping
+import uuid
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 
 from .. import _upstream
 from .._gpu import _layers
@@ -28,6 +32,27 @@ FURTHER_OPTIONS = {
 LAYER_FIELDS = ("block_size", "page_size_bytes", "num_kv_heads", "head_size", "dtype", "shapes", "dtypes", "cache_dtype_str", "sliding_window",
                 "attention_chunk_size", "bounded_replay")
 
+_logger = logging.getLogger(__package__)
+
+
+def read_config(original: Callable[..., None], model: ModelConfig, *args: object, **kwargs: object) -> None:
+    """Records the files that vLLM is about to read, minutes before they are digested. The record travels with the configuration."""
+    directories = {str(path) for path in (model.model, model.hf_config_path) if path}
+    files = _hash_files(directories, model.trust_remote_code)
+    original(model, *args, **kwargs)
+    model.kvctrl_files = directories, files
+
+
+def _hash_files(directories: Iterable[str], has_code: bool) -> dict[str, str]:
+    """A repository of the Hub has none. Its files are read by the commit that vLLM has resolved."""
+    digests = {}
+    for directory in directories:
+        for pattern in "config.json", "params.json", *PROCESSOR_FILES, *(["*.py"] if has_code else []):
+            for path in glob.glob(os.path.join(glob.escape(directory), pattern)):
+                with contextlib.suppress(OSError):
+                    digests[path] = hashlib.sha256(Path(path).read_bytes()).hexdigest()
+    return digests
+
 
 def switches_of(model: Model) -> set[str]:
     return {name for module in model.modules() for name in (LONG_ROPE, TEMPERATURE_TUNING) if getattr(module, name, False)}
@@ -39,7 +64,7 @@ def digest_basic(config: VllmConfig, switches: set[str]) -> str:
     dtype = str(model.dtype).removeprefix("torch.")
     cache_dtype = {"auto": dtype, "fp8": "fp8_e4m3"}.get(config.cache_config.cache_dtype, config.cache_config.cache_dtype)
     quantization = model.quantization, repr(model.quantization_config)  # The second selects what is quantized at the start.
-    location = model.hf_config_path or model.model, model.revision
+    location = model.hf_config_path or model.model, getattr(model, "_hf_config_revision", None) or model.revision
     contents = read_json("config.json", *location) or read_json("params.json", *location)  # The second is Mistral's format.
     return digest([dtype, cache_dtype, quantization, model.hf_overrides or {}, contents, LONG_ROPE in switches,
                    _media_settings(model.multimodal_config)])
@@ -61,6 +86,11 @@ def digest_further(config: VllmConfig, switches: set[str]) -> str:
     patterns = "params.json", *(["*.py"] if model.trust_remote_code else [])  # With Mistral's format, vLLM ignores config.json.
     if files := _digests.examine(sorted(path for pattern in patterns for path in glob.glob(os.path.join(glob.escape(model.model), pattern)))):
         settings["files"] = _digests.of_files(files)
+    directories, first_files = getattr(model, "kvctrl_files", ((), {}))
+    if _hash_files(directories, model.trust_remote_code) != first_files:
+        _logger.warning("kvctrl-lmcache: the model's configuration has changed during the start, so no other engine shares this one's chunks. "
+                        "Restart it")
+        settings["run"] = uuid.uuid4().hex
     return digest([{name: value for name, value in settings.items() if value and value != "auto"}])
 
 
@@ -82,7 +112,7 @@ def _digest_code(model: ModelConfig, configs: Iterable[object]) -> list[str]:
     def add(repository: str, module: str) -> None:
         if (repository, module) not in sources:
             revision = model.code_revision or (model.revision if repository == model.model else None)
-            sources[repository, module] = source = read(f"{module}.py", repository, revision) or b""
+            sources[repository, module] = source = read(f"{module}.py", repository, _commit(revision)) or b""
             for imported in RELATIVE_IMPORT.findall(source):
                 add(repository, imported.decode())
 
@@ -104,4 +134,9 @@ def _media_settings(media: MediaConfig | None) -> object:
 
 def read_json(name: str, model: str, revision: str | None) -> object:
     """Returns a file's contents, because the loaded configuration also depends on the release of Transformers."""
-    return _upstream.get("get_hf_file_to_dict")(name, model, revision)
+    return _upstream.get("get_hf_file_to_dict")(name, model, _commit(revision))
+
+
+def _commit(revision: str | None) -> str | None:
+    """vLLM resolves a branch once, but the Hub's cache would look it up again."""
+    return getattr(revision, "resolved", revision)

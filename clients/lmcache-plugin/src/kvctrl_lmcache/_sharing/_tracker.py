@@ -10,7 +10,7 @@ from typing import TypeVar
 from .._gpu import _in_flight
 from .._lmcache import CacheLayout, EngineCore, Executor, Request
 from .._mp import _names
-from . import _adapters, _generations, _ranks, _settings, _weights
+from . import _adapters, _generations, _plugins, _ranks, _settings, _weights
 
 T = TypeVar("T")
 
@@ -32,21 +32,12 @@ class Tracker:
         is_shared = layouts is not None or any(ask_ranks(executor, _ranks.shared_stores))
         files = ask_ranks(executor, _ranks.identify_files, is_shared)
         self._layers = "" if layouts is None else _settings.digest_layers(layouts)
-        self._first_checksum = self._checksum = ""
         self._is_complete = True  # The checksum covers all weights.
-        self._identity = _weights.Identity(_settings.digest_basic(config, switches), division=_weights.describe_division(config.parallel_config),
-                                           further_settings=_settings.digest_further(config, switches))
-        if all(files):
-            self._first_origin = _weights.digest(sorted(set().union(*files)))  # Only the last pipeline stage loads a draft model.
-            if _runs_custom_code(executor):
-                self.measure(executor)
-        else:
-            self.measure(executor)
-            self._first_origin = self._checksum if self._is_complete else uuid.uuid4().hex
-            if is_shared and not self._is_complete:
-                _logger.warning("kvctrl-lmcache can identify these weights neither by their files nor by a checksum, so no other engine "
-                                "shares their chunks. Load them from a directory, or from the Hub")
-        self._identity = dataclasses.replace(self._identity, origin=self._first_origin)
+        self._first_checksum = self._checksum = self._compute_checksum(executor)
+        self._first_origin = self._find_origin(executor, files, is_shared)
+        self._identity = _weights.Identity(_settings.digest_basic(config, switches), self._checksum,
+                                           _weights.describe_division(config.parallel_config), _settings.digest_further(config, switches),
+                                           origin=self._first_origin)
         self._generation = ""
         self._has_old_chunks = False  # An attempt to empty the ranks' caches has failed.
         self.adapters = _adapters.Adapters(config.lora_config)
@@ -60,12 +51,6 @@ class Tracker:
         _ranks.start(None, self._identity, self._layers)
         ask_ranks(executor, _ranks.start, self._identity, self._layers)
 
-    def measure(self, executor: Executor) -> None:
-        """Computes the checksum of the weights that the engine has started with. Call it before anything can change them."""
-        if not self._first_checksum and not executor.is_sleeping:
-            self._first_checksum = self._checksum = self._compute_checksum(executor)
-            self._identity = dataclasses.replace(self._identity, checksum=self._checksum)
-
     def verify(self, core: EngineCore, distrust: bool = False) -> bool | None:
         """Follows a change of the weights, and reports whether the old chunks are gone. It returns None if nothing has changed.
 
@@ -73,9 +58,6 @@ class Tracker:
         """
         executor = core.model_executor
         if executor.is_sleeping:  # The GPU's memory is not mapped.
-            return None
-        if not self._first_checksum:
-            self.measure(executor)
             return None
         checksum = self._compute_checksum(executor)
         is_unknown = not self._is_complete and (self.was_called or (distrust and self.is_embedded))
@@ -92,10 +74,7 @@ class Tracker:
 
     def empty(self, core: EngineCore) -> bool:
         """Empties the ranks' own caches, and gives the engine the shared keys of its current weights."""
-        for connector in _ranks.connectors:
-            if connector.lookup_client is not None:
-                for request in core.scheduler.requests:
-                    connector.lookup_client.clear_lookup_status(request)  # Waiting requests look up again.
+        _repeat_lookups(core)
         identity = dataclasses.replace(self._identity, adapters=self.adapters.digests())
         obstacles = sorted({obstacle for obstacle in ask_ranks(core.model_executor, _ranks.change, identity, self._layers) if obstacle})
         _ranks.set_names(identity, self._layers)
@@ -127,21 +106,34 @@ class Tracker:
             _generations.mark_stale(request)
         _generations.assign(request, generation)
 
-    def check_adapters(self, core: EngineCore) -> None:
-        """An adapter can be evicted and read again while its request waits."""
-        requests = core.scheduler.requests.values()
-        adapters = {request.lora_request for request in requests if request.lora_request and not request.num_computed_tokens}
-        for adapter in adapters:
-            self.adapters.check(adapter, self.listener(core))
-
     def listener(self, core: EngineCore) -> _adapters.Listener:
         return _adapters.Listener(partial(_loaded_adapters, core), partial(ask_ranks, core.model_executor, _adapters.set_directory),
                                   partial(self._add_adapter, core), partial(_retire_adapter, core))
 
     def _add_adapter(self, core: EngineCore, name: str, files: str) -> None:
-        """A chunk does not show its adapter, so new files cost the whole cache."""
-        if _ranks.connectors and not all(ask_ranks(core.model_executor, _ranks.add_adapter, name, files)):
+        """Removes the chunks from other files of the adapter. MP servers need none of this, because their keys cover the files."""
+        if not _ranks.connectors or all(ask_ranks(core.model_executor, _ranks.add_adapter, name, files)):
+            return
+        _repeat_lookups(core)
+        if any(ask_ranks(core.model_executor, _ranks.replace_adapter, name, files)):
             self.empty(core)
+
+    def _find_origin(self, executor: Executor, files: list[list[str]], is_shared: bool) -> str:
+        """Returns what identifies the first weights in shared keys. Their files alone do so only if no foreign code has loaded them."""
+        if all(files):
+            origin = _weights.digest(sorted(set().union(*files)))  # Only the last pipeline stage loads a draft model.
+        elif self._is_complete:
+            origin = self._checksum
+        else:
+            origin = uuid.uuid4().hex
+            if is_shared:
+                _logger.warning("kvctrl-lmcache can identify these weights neither by their files nor by a checksum, so no other engine "
+                                "shares their chunks. Load them from a directory, or from the Hub")
+        if is_shared and (foreign := sorted(set().union(*ask_ranks(executor, _plugins.foreign)))):
+            _logger.warning("kvctrl-lmcache: %s may change the weights, so this engine shares a store or an MP server only with engines that "
+                            "have the same plugins, and equal weights in memory", " and ".join(foreign))
+            return _weights.digest([origin, foreign, self._is_complete and self._checksum])
+        return origin
 
     def _begin_generation(self, core: EngineCore) -> None:
         if not self.has_blocks:
@@ -163,11 +155,12 @@ class Tracker:
         return _weights.digest(checksums)
 
 
-def _runs_custom_code(executor: Executor) -> bool:
-    """Reports whether the ranks have code that can replace their weights without a call through the scheduler."""
-    parallel = executor.vllm_config.parallel_config
-    classes = parallel.worker_cls, parallel.worker_extension_cls, type(executor).__module__
-    return any(name and not name.startswith("vllm.") for name in classes)
+def _repeat_lookups(core: EngineCore) -> None:
+    """The ranks are about to withdraw the chunks that they have promised to waiting requests."""
+    for connector in _ranks.connectors:
+        if connector.lookup_client is not None:
+            for request in core.scheduler.requests:
+                connector.lookup_client.clear_lookup_status(request)
 
 
 def _loaded_adapters(core: EngineCore) -> set[int]:

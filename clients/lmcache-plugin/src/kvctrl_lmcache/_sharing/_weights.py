@@ -15,6 +15,7 @@ from typing import NoReturn
 from weakref import WeakKeyDictionary
 
 from .._lmcache import CPUBackend, ParallelConfig
+from . import _labels
 
 SOURCE = "the source"  # the role of the other engine in a move, as refusals name it
 
@@ -27,13 +28,16 @@ class Identity:
     checksum: str = ""  # It also depends on how the GPU's kernels arrange the weights, and on how the ranks divide them.
     division: str = field(default="", compare=False)  # It only explains a difference.
     further_settings: str = field(default="", compare=False)
-    adapters: Mapping[str, str] = field(default_factory=dict, compare=False)  # the digest of each one's files, by NAME=PATH
+    adapters: Mapping[str, str] = field(default_factory=dict, compare=False)  # digests by NAME=PATH: those loaded, or those of a move
     origin: str = field(default="", compare=False)  # what identifies the weights in a shared key: their files, or else the checksum
 
     @property
     def shared(self) -> str:
         """The part of a shared key that identifies the model."""
         return digest([self.settings, self.further_settings, self.origin])
+
+    def with_adapter(self, name: str, files: str) -> Identity:
+        return replace(self, adapters={**self.adapters, name: files})
 
     def differs_from(self, other: Identity) -> bool:
         return self != other or self._has_other_settings(other) or self.conflicting_adapter(other.adapters) is not None
@@ -91,12 +95,10 @@ class Weights:
     def accepting(self, other: Identity, role: str = SOURCE) -> Iterator[None]:
         """Checks the other engine, and keeps a change from beginning until the block ends.
 
-        A chunk does not show its adapter, so the rank records all of the other engine's. It may load one later, or pass the chunk on.
         The block runs without the lock, because a store can wait for the storage's event loop, which accepts chunks too.
         """
         with self._lock:
             self.check(other, role)
-            self._record(other.adapters)
             self._accepting += 1
         try:
             yield
@@ -108,14 +110,10 @@ class Weights:
     def add_adapter(self, name: str, files: str) -> bool:
         """Records an adapter, or returns False if the cache may hold chunks from other files with its name and path."""
         with self._lock:
-            if self.identity.conflicting_adapter({name: files}):
+            if self.identity.conflicting_adapter({name: files}) or _labels.any_has_other_files(name, files):
                 return False
-            self._record({name: files})
+            self.identity = self.identity.with_adapter(name, files)
             return True
-
-    def _record(self, adapters: Mapping[str, str]) -> None:
-        if adapters:
-            self.identity = replace(self.identity, adapters={**self.identity.adapters, **adapters})
 
     @contextlib.contextmanager
     def changing_to(self, identity: Identity) -> Iterator[None]:

@@ -1,0 +1,59 @@
+"""Has the scheduler examine an adapter's files at the two moments before the ranks read them: a request's lookup, and its step."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+
+from .._cache import _lookups
+from .._lmcache import EngineCore, Request, SchedulerOutput, StepMetadata
+from . import _generations
+from ._tracker import Tracker
+
+_stepping: ContextVar[tuple[Tracker, EngineCore] | None] = ContextVar("stepping", default=None)
+
+
+@contextlib.contextmanager
+def stepping(tracker: Tracker, core: EngineCore) -> Iterator[None]:
+    """Surrounds a step of an engine that has adapters."""
+    tracker.adapters.in_memory(tracker.listener(core))  # The ranks cannot be asked in the middle of it.
+    try:
+        with _lookups.setting(_stepping, (tracker, core)):
+            yield
+    finally:
+        tracker.adapters.end_step()
+
+
+def look_up(original: Callable[..., object], connector: object, request: Request, *args: object, **kwargs: object) -> object:
+    """vLLM repeats the lookup in each step until the request fits, so only the first one counts."""
+    if request.lora_request is not None and not hasattr(request, "kvctrl_was_looked_up") and (step := _stepping.get()):
+        tracker, core = step
+        request.kvctrl_was_looked_up = True
+        tracker.adapters.before_lookup(request.lora_request, tracker.listener(core))
+    return original(connector, request, *args, **kwargs)
+
+
+def plan_mp_step(original: Callable[..., object], connector: object, output: SchedulerOutput) -> object:
+    _check(output)
+    return original(connector, output)
+
+
+def plan_step(original: Callable[..., StepMetadata], connector: object, output: SchedulerOutput) -> StepMetadata:
+    """A request that becomes stale only now keeps the load that vLLM counts on, but stores nothing."""
+    metadata = original(connector, output)
+    stale = _check(output)
+    for scheduled in metadata.requests:
+        if scheduled.req_id in stale:
+            scheduled.save_spec.can_save = False
+            scheduled.save_spec.skip_leading_tokens = len(scheduled.token_ids)  # for a producer, which ignores can_save
+    return metadata
+
+
+def _check(output: SchedulerOutput) -> set[str]:
+    """Returns the IDs of the step's stale requests with adapters."""
+    if not (step := _stepping.get()):
+        return set()
+    tracker, core = step
+    requests = {name: request for name in output.num_scheduled_tokens if (request := core.scheduler.requests[name]).lora_request is not None}
+    adapters = {request.lora_request.lora_int_id: request.lora_request for request in requests.values()}
+    tracker.adapters.before_step(adapters.values(), tracker.listener(core))
+    return {name for name, request in requests.items() if _generations.is_stale(request)}
