@@ -4,10 +4,12 @@ import math
 import pickle
 import threading
 import unittest
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+from kvctrl_lmcache import _new_blocks
 from kvctrl_lmcache._hooks import wrap
 from kvctrl_lmcache._mp import _outages, _pending_transfers, _recovery
 
@@ -26,7 +28,7 @@ class Pool:
     def _allocate(self, *blocks: int) -> list[SimpleNamespace]:
         return [SimpleNamespace(block_id=block) for block in blocks]
 
-    allocate = wrap(_allocate, _pending_transfers.get_new_blocks)
+    allocate = wrap(_allocate, _new_blocks.get_new_blocks)
 
 
 class Future:
@@ -77,7 +79,8 @@ class Adapter:
 class TransfersTest(unittest.TestCase):
     def setUp(self) -> None:
         self.clock, self.pool = Clock(), Pool()
-        self.adapter = Adapter(self.clock)
+        self.adapter, self.connector = Adapter(self.clock), SimpleNamespace()
+        _new_blocks.bind_gpu_block_pool(lambda *_: None, self.connector, self.pool)
         self.breaks: list[float] = []
         self.log = mock.Mock()
 
@@ -106,7 +109,7 @@ class TransfersTest(unittest.TestCase):
         for block in blocks:
             self.pool.allocate(block)
         build = wrap(lambda *_: SimpleNamespace(), _pending_transfers.build_connector_meta)
-        return pickle.loads(pickle.dumps(build(SimpleNamespace(_gpu_block_pool=self.pool), None)))
+        return pickle.loads(pickle.dumps(build(self.connector, None)))
 
     def start_of_step(self, *blocks: int) -> float:
         """Runs a step that has allocated these blocks, and returns the time at which it may write to them."""
@@ -136,7 +139,7 @@ class TransfersTest(unittest.TestCase):
         self.store([1], ends_at=2)
         self.store([2], ends_at=3)
         times = []
-        update = wrap(lambda *_: times.append(self.clock.now), _pending_transfers.update_requests)
+        update = wrap(lambda *_: times.append(self.clock.now), partial(_new_blocks.update_requests, _pending_transfers.wait_for_transfers))
         for metadata in None, self.schedule(1), SimpleNamespace(metadata=(object(), self.schedule(2))):  # The last is MultiConnector's.
             update(None, SimpleNamespace(kv_connector_metadata=metadata))
         self.assertEqual(times, [0, 2, 3])
@@ -213,7 +216,7 @@ class TransfersTest(unittest.TestCase):
     def test_step_queries_an_unrelated_transfer_once(self) -> None:
         unrelated, _ = self.store([1]), self.store([2], ends_at=3)
         metadata = self.schedule(2)
-        _pending_transfers.update_requests(lambda *_: None, None, SimpleNamespace(kv_connector_metadata=metadata))
+        _new_blocks.update_requests(_pending_transfers.wait_for_transfers, lambda *_: None, None, SimpleNamespace(kv_connector_metadata=metadata))
         _pending_transfers.handle_preemptions(lambda *_: None, None, metadata)
         self.assertEqual((self.clock.now, unrelated.queries), (3, 1))
 

@@ -250,7 +250,8 @@ REPAIRS = (
            Wrap("LMCacheMPRequestMetadata.GetStoreMetadata", "_mp._mp_connector.get_store_metadata")),
     Repair(MP, "Blocks that vLLM frees during a request, or after a failed heartbeat, are reused while the server copies them (compare "
                "LMCache issue 5001). A transfer that raises an exception in the server never ends",
-           Wrap("BlockPool.get_new_blocks", "_mp._pending_transfers.get_new_blocks"),
+           Wrap("LMCacheMPConnector.bind_gpu_block_pool", "_new_blocks.bind_gpu_block_pool"),
+           Wrap("BlockPool.get_new_blocks", "_new_blocks.get_new_blocks"),
            Wrap("LMCacheMPConnector.build_connector_meta", "_mp._pending_transfers.build_connector_meta"),
            Wrap("LMCacheMPConnector.handle_preemptions", "_mp._pending_transfers.handle_preemptions"),
            Wrap("LMCacheMPWorkerAdapter.submit_store_request", "_mp._pending_transfers.submit_store_request"),
@@ -258,7 +259,7 @@ REPAIRS = (
     Repair(MP, "An engine hangs if its server dies during a preemption",
            Wrap("LMCacheDrivenTransferContext.flush_inflight_stores", "_mp._pending_transfers.flush_inflight_stores")),
     Repair(MP | When.IF_IMPORTED, "The V2 model runner writes to those blocks before it tells the connector",
-           Wrap("GPUModelRunner.update_requests", "_mp._pending_transfers.update_requests")),
+           Wrap("GPUModelRunner.update_requests", "_new_blocks.update_requests", "_mp._pending_transfers.wait_for_transfers")),
     Repair(MP, "An engine that misses its server's restart never caches again (LMCache issues 4642 and 4715)",
            Wrap("LMCacheMPSchedulerAdapter.__init__", "_mp._recovery.create_scheduler_adapter"),
            Wrap("LMCacheMPWorkerAdapter.__init__", "_mp._recovery.create_worker_adapter"),

@@ -14,11 +14,12 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from itertools import chain
 
-from .._lmcache import Block, BlockPool, MPConnector, MPFuture, MPOperation, MPStepMetadata, MPTransferContext, MPWorkerAdapter, SchedulerOutput
+from .. import _new_blocks
+from .._lmcache import MPConnector, MPFuture, MPOperation, MPStepMetadata, MPTransferContext, MPWorkerAdapter, SchedulerOutput
 from . import _outages, _recovery
 
 SLOW_SECONDS = 5  # A transfer normally takes less than a second.
@@ -66,15 +67,9 @@ class _Transfer:
 _transfers: list[_Transfer] = []  # in a rank, on the thread that runs the model
 
 
-def get_new_blocks(original: Callable[..., list[Block]], pool: BlockPool, *args: object, **kwargs: object) -> list[Block]:
-    blocks = original(pool, *args, **kwargs)
-    vars(pool).setdefault("kvctrl_new_blocks", set()).update(block.block_id for block in blocks)
-    return blocks
-
-
 def build_connector_meta(original: Callable[..., MPStepMetadata], connector: MPConnector, output: SchedulerOutput) -> MPStepMetadata:
     metadata = original(connector, output)
-    metadata.kvctrl_new_blocks = list(vars(connector._gpu_block_pool).pop("kvctrl_new_blocks", ())) if connector._gpu_block_pool else []
+    _new_blocks.announce(connector, metadata)
     return metadata
 
 
@@ -105,8 +100,7 @@ def _record(adapter: MPWorkerAdapter, future: MPFuture, blocks: Iterable[int], b
 def handle_preemptions(original: Callable[..., None], connector: MPConnector, metadata: MPStepMetadata) -> None:
     """vLLM calls this once in each step."""
     _follow(_transfers)
-    wait_for_transfers(getattr(metadata, "kvctrl_new_blocks", ()))
-    original(connector, metadata)
+    _new_blocks.handle_preemptions(wait_for_transfers, original, connector, metadata)
 
 
 def flush_inflight_stores(_original: object, _context: MPTransferContext) -> None:
@@ -116,15 +110,7 @@ def flush_inflight_stores(_original: object, _context: MPTransferContext) -> Non
     """
 
 
-def update_requests(original: Callable[..., None], runner: object, output: SchedulerOutput) -> None:
-    """The V2 model runner zeroes and copies blocks here, before it calls handle_preemptions."""
-    metadata = output.kv_connector_metadata
-    for part in getattr(metadata, "metadata", [metadata]):  # MultiConnector has a part for each of its connectors.
-        wait_for_transfers(getattr(part, "kvctrl_new_blocks", ()))
-    original(runner, output)
-
-
-def wait_for_transfers(blocks: Sequence[int]) -> None:
+def wait_for_transfers(blocks: Collection[int]) -> None:
     """Returns when no transfer uses these blocks."""
     awaited = [transfer for transfer in _transfers if not transfer.blocks.isdisjoint(blocks)]
     began = time.monotonic()
