@@ -130,7 +130,7 @@ class ServedTest:
             fleet.fixture.cluster.start()
             self._chat(fleet, [b.url], 1)
             fleet.fixture.send_signal(b, signal.SIGTERM)  # Its deregistration must report the requests since its last heartbeat.
-            eventually("engines", lambda: [e["instance_id"] for e in fleet.fixture.kvctrld("instances")["instances"]], [a.name])
+            eventually("registered workers", lambda: fleet.fixture.cluster.endpoint.request("GET", "/admin/status")[1].get("workers"), 1)
             fleet.stop(b)
             self._chat(fleet, [fleet.add_engine("small-b-again", instance=b.name).url], 1)
             fleet.check_counts("after the restarts of a replica and an engine")
