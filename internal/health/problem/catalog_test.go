@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -13,7 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-var update = flag.Bool("update", false, "regenerate the status codes in docs/reference/codes.md")
+var update = flag.Bool("update", false, "regenerate the status codes in the manual")
 
 func readFile(t *testing.T, path string) string {
 	t.Helper()
@@ -49,20 +50,38 @@ func TestCatalog_DeclarationsAreComplete(t *testing.T) {
 	}
 }
 
-// TestReference checks the generated part of docs/reference/codes.md. make docs regenerates it.
+// TestReference checks the generated parts of the lists of codes. make docs regenerates them.
 func TestReference(t *testing.T) {
+	ofServers := []*Area{ServerSettings, ServerHealth, Storage, PrefixStore}
+	shared := slices.DeleteFunc(slices.Clone(Areas), func(a *Area) bool { return slices.Contains(ofServers, a) })
+	checkReference(t, "reference", shared)
+	checkReference(t, "mp/reference", ofServers)
+}
+
+// pageLink matches the target of a link to a page. In the catalog, such links are relative to docs/reference.
+var pageLink = regexp.MustCompile(`\]\([\w./-]+\.md\b`)
+
+// checkReference checks codes.md in a directory below docs.
+func checkReference(t *testing.T, dir string, areas []*Area) {
 	const (
-		file  = "../../../docs/reference/codes.md"
 		begin = "<!-- Generated from internal/health/problem by `make docs`. Do not edit. -->\n"
 		end   = "<!-- End of the generated part. -->\n"
 	)
+	file := filepath.Join("../../../docs", dir, "codes.md")
+	tables := pageLink.ReplaceAllStringFunc(referenceTables(areas), func(link string) string {
+		target, err := filepath.Rel(dir, filepath.Join("reference", strings.TrimPrefix(link, "](")))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return "](" + target
+	})
 	page := readFile(t, file)
 	before, rest, _ := strings.Cut(page, begin)
 	_, after, found := strings.Cut(rest, end)
 	if !found {
 		t.Fatalf("%s lacks the comments that enclose the generated part", file)
 	}
-	want := before + begin + referenceTables() + "\n" + end + after
+	want := before + begin + tables + "\n" + end + after
 	if *update {
 		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
 			t.Fatal(err)
@@ -72,9 +91,9 @@ func TestReference(t *testing.T) {
 	}
 }
 
-func referenceTables() string {
+func referenceTables(areas []*Area) string {
 	var b strings.Builder
-	for _, area := range Areas {
+	for _, area := range areas {
 		fmt.Fprintf(&b, "\n### %s\n\n", area.Title)
 		if area.Intro != "" {
 			b.WriteString(area.Intro + "\n\n")

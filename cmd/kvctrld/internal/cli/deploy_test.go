@@ -225,17 +225,15 @@ func TestDeploy_EveryAlertHasARunbookEntry(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	guide, err := os.ReadFile(repoRoot + "/docs/runbook.md")
-	if err != nil {
-		t.Fatal(err)
+	links := regexp.MustCompile(`runbook_url: ".*/docs/(.*\.md)#alerts:~:text=(\w+)"`).FindAllSubmatch(alerts, -1)
+	if n := strings.Count(string(alerts), "- alert: "); n == 0 || len(links) != n {
+		t.Errorf("got %d links to a runbook in deploy/alerts.yml, for %d alerts", len(links), n)
 	}
-	names := regexp.MustCompile(`- alert: (\w+)`).FindAllStringSubmatch(string(alerts), -1)
-	if len(names) == 0 {
-		t.Error("no alerts found in deploy/alerts.yml")
-	}
-	for _, m := range names {
-		if !strings.Contains(string(guide), "`"+m[1]+"`") {
-			t.Errorf("docs/runbook.md has no entry for the alert %s", m[1])
+	for _, link := range links {
+		page, alert := string(link[1]), string(link[2])
+		if !strings.Contains(string(readPages(t, page)), "`"+alert+"`") ||
+			!strings.Contains(string(alerts), "- alert: "+alert+"\n") {
+			t.Errorf("docs/%s has no entry for the alert %s, or there is no such alert", page, alert)
 		}
 	}
 }

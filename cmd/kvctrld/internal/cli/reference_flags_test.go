@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -130,6 +131,26 @@ func commandsPage() string {
 	return p.String()
 }
 
+// commandsPages divides commandsPage, whose last group has the commands that only MP servers need.
+func commandsPages() (shared, ofServers string) {
+	first := "\n## " + strings.Fields(commandGroups[len(commandGroups)-1].described)[0] + "\n"
+	shared, ofServers, _ = strings.Cut(commandsPage(), first)
+	ofServers = "# Commands for MP servers\n\nThe [CLI reference](commands.md) has the other commands, and the " +
+		"[flags of all client commands](#flags-of-all-client-commands).\n" + first + ofServers
+	linkAcross := func(page, other string) string {
+		return regexp.MustCompile(`\]\(#[\w-]+\)`).ReplaceAllStringFunc(page, func(link string) string {
+			for line := range strings.Lines(page) {
+				title, isHeading := strings.CutPrefix(strings.TrimSpace(line), "## ")
+				if isHeading && link == "](#"+anchorOf(title)+")" {
+					return link
+				}
+			}
+			return "](" + other + strings.TrimPrefix(link, "](")
+		})
+	}
+	return linkAcross(shared, "../mp/reference/commands.md"), linkAcross(ofServers, "commands.md")
+}
+
 const unmodifiedPrecautions = "and the [precautions](without-plugin.md#commands) for engines without the plugin"
 
 // commandPages has links to the pages that explain a command at least as fully as its help does.
@@ -141,7 +162,7 @@ var commandPages = map[string]string{
 	"compress":   "[Compression](engine-plugin.md#compression), " + unmodifiedPrecautions,
 	"diagnose":   "[Troubleshooting](../troubleshooting.md#a-lookup-finds-nothing)",
 	"drain": "[Draining a server](../mp/draining.md#draining-a-server) and the " +
-		"[exit codes](codes.md#drain-exit-codes)",
+		"[exit codes](../mp/reference/codes.md#drain-exit-codes)",
 	"estimate": "[the guide](../mp/evaluating.md#estimate-the-gain) and the " +
 		"[input formats](../mp/reference/estimate.md#input)",
 	"instances": "[Checking the result](../mp/servers.md#checking-the-result) for the columns of MP servers",

@@ -55,7 +55,8 @@ var serverExamples = []example{
 	{route: "POST /directory/lookup", body: "{" + promptBody + "}", see: seeLookups},
 	{route: "POST /directory/blend-lookup", body: `{"model_name": "sim", "token_ids": [7, 8, $TOKENS]}`,
 		see: "[CacheBlend](../mp/reference/cacheblend.md)"},
-	{route: "POST /directory/diagnose", body: `{"instance_id": "mp-1", "token_ids": [$TOKENS]}`, see: seeMisses},
+	{route: "POST /directory/diagnose", body: `{"instance_id": "mp-1", "token_ids": [$TOKENS]}`,
+		see: "[Cache miss codes](../mp/reference/codes.md#cache-miss-codes)"},
 	{route: "GET /directory/keys", target: "/directory/keys?tier=l1&limit=1"},
 	{route: "GET /directory/models"},
 	{route: "GET /directory/stats",
@@ -105,7 +106,7 @@ var serverExamples = []example{
 		body: `{"max_bytes_per_second": 10000000}`, see: seeDrains},
 	{route: "DELETE /instances/{instance_id}/warm", target: "/instances/mp-1/warm"},
 
-	{route: "GET /status", see: seeStatus,
+	{route: "GET /status", see: "[Status codes](../mp/reference/codes.md#status-codes)",
 		returns: "the status of LMCache's coordinator, with [additional sections](../mp/reference/openapi.json)"},
 
 	{route: "POST /cache/purge-preview", body: `{"cache_salt": "team-a"}`, see: seePurges},

@@ -34,7 +34,9 @@ func TestReference(t *testing.T) {
 	}
 	checkReferencePage(t, "reference/serve.md", servePage())
 	checkReferencePage(t, "mp/reference/coordinator.md", coordinatorPage())
-	checkReferencePage(t, "reference/commands.md", commandsPage())
+	shared, ofServers := commandsPages()
+	checkReferencePage(t, "reference/commands.md", shared)
+	checkReferencePage(t, "mp/reference/commands.md", ofServers)
 }
 
 func TestReference_Metrics(t *testing.T) {

@@ -455,8 +455,12 @@ func TestReasonCodes_Exist(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	ofServers, err := os.ReadFile("../../../../docs/mp/reference/codes.md")
+	if err != nil {
+		t.Fatal(err)
+	}
 	for _, code := range slices.Concat(faults, engineFaults, evictions) {
-		if !strings.Contains(string(page), "`"+code+"`") {
+		if !strings.Contains(string(page)+string(ofServers), "`"+code+"`") {
 			t.Errorf("no diagnosis has the reason %s", code)
 		}
 	}

@@ -171,7 +171,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPrefixStoreDegraded"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlPrefixStoreDegraded"
           summary: "The prefix store of {{ $labels.instance }} is degraded: {{ $labels.condition }}"
           description: "The replica lacks the token IDs of some chunks, so KV events for routers and drains miss those chunks. Lookups are not affected."
       - alert: KvctrlSnapshotFails
@@ -338,7 +338,7 @@ groups:
           ) > 0
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheEventsLost"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlCacheEventsLost"
           summary: "{{ $value }} cache events or event batches from MP servers were lost in the last 30 minutes"
           description: "No replica accepted the events in time, and MP servers do not resend them. The healing section of GET /status on port 9300 lists the incomplete indexes. kvctrld status has advice for each."
       - alert: KvctrlCacheIncomplete
@@ -348,7 +348,7 @@ groups:
         for: 3h
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheIncomplete"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlCacheIncomplete"
           summary: "{{ $value }} {{ $labels.tier }} indexes have been incomplete for three hours"
           description: "Lookups may return false hits or misses for the affected storage, which the healing section of GET /status on port 9300 lists. The leader's log shows why reconciliation fails."
       - alert: KvctrlLimitNearlyReached
@@ -369,7 +369,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerVanished"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlMPServerVanished"
           summary: "{{ $value }} MP servers have vanished"
           description: "The servers stopped sending heartbeats without deregistering, and nothing has replaced them. Run kvctrld status to list them, and kvctrld forget for those that are permanently gone."
       - alert: KvctrlMPServerUnreachable
@@ -377,7 +377,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerUnreachable"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlMPServerUnreachable"
           summary: "The HTTP port of {{ $value }} MP servers is unreachable"
           description: "Quotas, prefetches, moves and drains fail on these servers. LMCache listens only on 127.0.0.1 unless it is started with --http-host. Run kvctrld status to list the servers."
       - alert: KvctrlMPServerUnhealthy
@@ -385,7 +385,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerUnhealthy"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlMPServerUnhealthy"
           summary: "{{ $value }} MP servers report themselves as unhealthy"
           description: "Stores and loads may fail on these servers. Run kvctrld status to list them with the failing component."
       - alert: KvctrlMPServerMisconfigured
@@ -399,7 +399,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerMisconfigured"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlMPServerMisconfigured"
           summary: "{{ $value }} MP servers have a wrong setting: {{ $labels.code }}"
           description: "Lookups, KV events or commands do not work for these servers. Run kvctrld status to see the servers and the setting to change."
 
@@ -410,7 +410,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlL2StoresFail"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlL2StoresFail"
           summary: "{{ $value }} MP servers fail to store chunks in L2"
           description: "Their storage is probably full or unreachable. Run kvctrld status to list the servers."
       - alert: KvctrlEvictionStalled
@@ -422,7 +422,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlEvictionStalled"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlEvictionStalled"
           summary: "Eviction makes no progress in {{ $value }} L2 pools: {{ $labels.code }}"
           description: "The storage may fill up. Run kvctrld storage to see the pools and the cause."
       - alert: KvctrlPoolOverLimit
@@ -430,7 +430,7 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPoolOverLimit"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlPoolOverLimit"
           summary: "The L2 pool {{ $labels.pool }} is at {{ $value | humanizePercentage }} of its limit"
           description: "Eviction does not keep up with the writes, or cannot reach the pool. Run kvctrld storage."
       - alert: KvctrlPoolOverCapacity
@@ -438,7 +438,7 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPoolOverCapacity"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlPoolOverCapacity"
           summary: "{{ $value }} L2 pools hold more than their declared capacity"
           description: "LMCache forgets its usage when it restarts. Start the replicas with --l2-limit declared to enforce the capacity."
       - alert: KvctrlStorageMisconfigured
@@ -454,7 +454,7 @@ groups:
         for: 30m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlStorageMisconfigured"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlStorageMisconfigured"
           summary: "The storage limits do not apply as configured: {{ $labels.code }}"
           description: "A pool may grow beyond its limit. Run kvctrld status to see the setting to change."
 
@@ -470,7 +470,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlRoutingConfigStale"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlRoutingConfigStale"
           summary: "kvctrl cannot update its list of engines: {{ $labels.code }}"
           description: "Kubernetes does not list the pods, or a changed file is invalid. Routers get no cache hits for new engines. Run kvctrld status to see the error."
       - alert: KvctrlCacheNotRoutable
@@ -486,7 +486,7 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheNotRoutable"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlCacheNotRoutable"
           summary: "Routers are not informed of some cached chunks: {{ $labels.code }}"
           description: "The pod map does not match the fleet, so routers send requests to engines that must recompute them. Run kvctrld status to see the cause."
       - alert: KvctrlEngineEventsUnreadable
@@ -494,7 +494,7 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlEngineEventsUnreadable"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlEngineEventsUnreadable"
           summary: "The KV events of {{ $value }} vLLM engines cannot be read"
           description: "Lookups miss the GPU caches of these engines. Run kvctrld status to see the engines and the error."
       - alert: KvctrlRouterDisconnected
@@ -506,7 +506,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlRouterDisconnected"
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/mp/runbook.md#alerts:~:text=KvctrlRouterDisconnected"
           summary: "A router receives no KV events from kvctrl: {{ $labels.code }}"
           description: "The router does not know which engines have a prompt in LMCache, so the cache hit rate falls. Check the router and its KV event addresses."
 
