@@ -1,6 +1,6 @@
 #!/bin/sh
 # test.sh TIER [FLAG...]: runs one tier of the tests, and passes the flags to go test. A failure does not stop the run,
-# and the last lines list all failures. docs/contributing/testing.md describes their make targets.
+# and the last lines list all failures. contributing/testing.md describes their make targets.
 set -eu
 cd "$(dirname "$0")/.."
 tier=$1

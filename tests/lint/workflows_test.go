@@ -29,12 +29,12 @@ func TestWorkflowsRunEveryStage(t *testing.T) {
 	}
 }
 
-// The table of stages in docs/contributing/testing.md lists those of .ci/run.
+// The table of stages in contributing/testing.md lists those of .ci/run.
 func TestManualListsEveryStage(t *testing.T) {
 	want := matchedWords(t, ".ci/run", `_stages='([^']+)'`)
 	var got []string
 	const row = `(?m)^\| ([^|]+) \| (?:CI|Nightly|Release) \|`
-	for _, word := range matchedWords(t, "docs/contributing/testing.md", row) {
+	for _, word := range matchedWords(t, "contributing/testing.md", row) {
 		got = append(got, strings.Trim(word, "`,"))
 	}
 	slices.Sort(got)

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// devVersion is the version of every build that is not a release. See docs/contributing/releasing.md.
+// devVersion is the version of every build that is not a release. See contributing/releasing.md.
 const devVersion = "0.17.0-dev"
 
 // linkedBuild holds the values from -ldflags. Main sets it before any command runs.
