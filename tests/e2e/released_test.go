@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"compress/gzip"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -156,12 +157,26 @@ func incompatibleChanges(at string, old, new any) []string {
 func TestReleased_Metrics(t *testing.T) {
 	t.Parallel()
 	forEachPort(t, func(t *testing.T, r *Replica, kind string) {
-		if kind == "" {
-			hitOnce(t, r) // some metrics appear with the first hit
-		}
+		awaitAllMetrics(t, r, kind)
 		for release, then := range released(t, "metrics"+kind+".txt") {
 			compareMetrics(t, r, release, then)
 		}
+	})
+}
+
+// awaitAllMetrics brings about the metrics that appear only after the first hit, or the first pass of a background
+// loop.
+func awaitAllMetrics(t *testing.T, r *Replica, kind string) {
+	t.Helper()
+	if kind == "" {
+		hitOnce(t, r)
+		return
+	}
+	Eventually(t, readyTimeout, "a pass of a background loop", func() error {
+		if !strings.Contains(text(t, r, "/metrics"), "background_loop_last_success_timestamp_seconds") {
+			return errors.New("there was none")
+		}
+		return nil
 	})
 }
 

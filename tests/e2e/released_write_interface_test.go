@@ -35,9 +35,7 @@ func TestReleased_WriteInterface(t *testing.T) {
 	writeLines("flags.txt", flagLines(t, binary))
 	for _, suffix := range []string{"", "-coordinator"} {
 		r := Start(t, Options{Binary: binary, Coordinator: suffix != ""})
-		if suffix == "" {
-			hitOnce(t, r) // Some metrics appear only after the first hit.
-		}
+		awaitAllMetrics(t, r, suffix)
 		writeLines("metrics"+suffix+".txt", metricLines(text(t, r, "/metrics")))
 
 		document := parse(t, text(t, r, "/openapi.json"))
