@@ -37,7 +37,7 @@ KINDS_WITH_SELECTORS = (
 IGNORED_FIELDS = {"metadata", "status", "selector", "matchLabels", "clusterIPs", "image", "imagePullPolicy", "command",
                   "env", "enableServiceLinks", "volumes", "volumeMounts"}
 POD_MAP = {"kubernetes": {"selector": "app=vllm", "port": 8000}}
-NAMED_CLIENTS = {"networkPolicy": {"clients": [{"podSelector": {}}]}}
+NAMED_CLIENTS: dict[str, Any] = {"networkPolicy": {"clients": [{"podSelector": {}}]}}
 
 # Sets of chart values. Each is rendered as a release with the name of its key.
 OPTIONS: dict[str, dict[str, Any]] = {
