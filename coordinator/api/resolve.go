@@ -56,10 +56,18 @@ func (s *Server) renamedNamespaces(space chunks.Namespace) (renamed []chunks.Nam
 // storedNamespaces returns every space that a request may mean, and at least one. A name under which chunks are stored
 // is never translated, so a request in LMCache's own form keeps its meaning.
 func (s *Server) storedNamespaces(space chunks.Namespace) []chunks.Namespace {
-	if renamed := s.renamedNamespaces(space); len(renamed) > 0 && !s.opts.Directory.Chunks().HasModel(space.Model) {
-		return renamed
+	table := s.opts.Directory.Chunks()
+	spaces := s.renamedNamespaces(space)
+	if len(spaces) == 0 || table.HasModel(space.Model) {
+		spaces = []chunks.Namespace{space}
 	}
-	return []chunks.Namespace{space}
+	for i := range spaces {
+		path := spaces[i].Model
+		if repository := repositoryOf(path); repository != "" && !table.HasModel(path) && table.HasModel(repository) {
+			spaces[i].Model = repository
+		}
+	}
+	return slices.Compact(spaces)
 }
 
 // likeliestNamespaces narrows storedNamespaces down for the prompt in search, as when a rollout serves two versions of
@@ -83,7 +91,7 @@ func (s *Server) likeliestNamespaces(space chunks.Namespace, world int, server s
 
 // lookupNamespace returns the space in which a lookup searches for the prompt in search.
 func (s *Server) lookupNamespace(request *wire.Lookup, search *prompts.Search) chunks.Namespace {
-	if s.opts.PodMap() == nil { // saves an allocation
+	if s.opts.PodMap() == nil && repositoryOf(request.Model) == "" { // saves an allocation
 		return request.Namespace()
 	}
 	return s.likeliestNamespaces(request.Namespace(), request.World, "", search)[0]

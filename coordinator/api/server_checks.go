@@ -97,6 +97,7 @@ func (s *Server) checkServers(sample *planeSample) []problem.Finding {
 			peers = append(peers, probedPeer{Server: server, ports: dir.Attached().Ports(server.ID)})
 		}
 	}
+	findings = append(findings, s.checkLongNames(sample.Servers)...)
 	findings = append(findings, checkPeers(peers, s.opts.Node.NodeID())...)
 	return append(findings, checkP2P(sample.Servers, dir.Members().Mounts)...)
 }

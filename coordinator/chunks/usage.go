@@ -111,6 +111,20 @@ func (t *Table) Families() []FamilyUsage {
 	return result
 }
 
+// L1KeysIn returns the number of placements of the matching families in each server's L1. match runs under the
+// table's lock.
+//
+// Cost: linear in the number of (holder, key family) pairs. No rows are read.
+func (t *Table) L1KeysIn(match func(*Family) bool) map[string]int64 {
+	keys := map[string]int64{}
+	t.forEachUsage(func(h *Holder, f *Family, sum totals) {
+		if h.Tier == L1 && sum.keys > 0 && match(f) {
+			keys[h.Instance] += sum.keys
+		}
+	})
+	return keys
+}
+
 // L1Keys returns the number of placements in a server's private L1, including hidden ones.
 func (t *Table) L1Keys(instance string) (keys int64) {
 	t.mu.RLock()

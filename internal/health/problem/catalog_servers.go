@@ -45,6 +45,14 @@ var (
 		Remedy: `start all replicas with --l2-limit, and then remove the "eviction" block from the server's ` +
 			"--l2-adapter",
 	})
+	NamesTooLong = ServerSettings.define(Type{
+		Code: "names_too_long", Severity: Urgent,
+		NoticeIf: "that affects less than a tenth of its L1",
+		Cause: "The server's disk cannot store some chunks, because their [model and tenant]" +
+			"(../mp/vllm.md#model-names) do not fit in a file name",
+		Remedy: "serve the model from a shorter path, such as a symbolic link, use shorter salts, or upgrade the " +
+			"server to LMCache 0.6.0",
+	})
 	NoEvents = ServerSettings.define(Type{
 		Code: "no_events", Severity: Urgent, NormalTime: electionTime,
 		NoticeIf: "it holds no chunks",
