@@ -41,10 +41,9 @@ def main() -> None:
     pool = torch.zeros(CHUNKS, 2, LAYERS, CHUNK_TOKENS, HEADS * HEAD_SIZE, dtype=memory.dtype, pin_memory=HAS_GPU)
     connector = _upstream.get("VLLMPagedMemGPUConnectorV2")(HEADS * HEAD_SIZE, LAYERS, True, chunk_size=CHUNK_TOKENS, dtype=memory.dtype,
                                                             device=device, layout_hints={"kv_layout": "NHD"})
-    _batches.add_lanes(connector, device)
     chunks = [SimpleNamespace(tensor=page, metadata=SimpleNamespace(fmt=_upstream.get("MemoryFormat.KV_2LTD"))) for page in pool]
     starts = range(0, CHUNKS * CHUNK_TOKENS, CHUNK_TOKENS)
-    slots = (torch.randperm(blocks)[:, None] * BLOCK_TOKENS + torch.arange(BLOCK_TOKENS)).flatten()
+    slots = (torch.randperm(blocks)[:, None] * BLOCK_TOKENS + torch.arange(BLOCK_TOKENS)).flatten().to(device)
     batch = connector, chunks, starts, [start + CHUNK_TOKENS for start in starts]
     for name, copy, target, source in ("Stores", _batches.batched_from_gpu, pool, memory), ("Loads", _batches.batched_to_gpu, memory, pool):
         ours = seconds(partial(copy, unrepaired, *batch, kvcaches=list(memory.transpose(2, 3)), slot_mapping=slots))

@@ -24,7 +24,7 @@ from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 from kvctrl_lmcache import _upstream
-from kvctrl_lmcache._gpu import _batches, _self_test
+from kvctrl_lmcache._gpu import _self_test
 from kvctrl_lmcache._repairs import REPAIRS
 
 SEED = int(os.environ.get("SEED", 1))
@@ -135,7 +135,6 @@ class Engine:
         self.use_layerwise = config.use_layerwise
         self.gpu_connector = in_process_module("gpu_connector").CreateGPUConnector(
             config, self.metadata, EngineType.VLLM, layout_hints={"kv_layout": translate_vllm_kv_cache_layout(layout)})
-        _batches.add_lanes(self.gpu_connector, self.caches[0].device)
 
     def take_slots(self, tokens):
         """Returns the slots of a request in unused blocks, which are in no particular order."""

@@ -5,7 +5,6 @@ Work on another stream that nothing waits for therefore runs as late as CUDA all
 
 import contextlib
 import functools
-import threading
 import unittest
 from unittest import mock
 
@@ -13,7 +12,7 @@ import lmcache_cpu_connector
 import torch
 from test_copies import CHUNK_TOKENS, KERNEL, LLAMA, MLA, Engine, copying_with
 
-from kvctrl_lmcache._gpu import _batches, _in_flight
+from kvctrl_lmcache._gpu import _batches
 
 TOKENS = 2 * CHUNK_TOKENS + 5
 STARTS, ENDS = [0, CHUNK_TOKENS, 2 * CHUNK_TOKENS], [CHUNK_TOKENS, 2 * CHUNK_TOKENS, TOKENS]
@@ -35,27 +34,8 @@ class Stream:
     def synchronize(self):
         self.run_to(len(self.work))
 
-    def wait_event(self, event):
-        self.work.append(functools.partial(event.stream.run_to, event.position))
-
     def wait_stream(self, other):
         self.work.append(functools.partial(other.run_to, len(other.work)))
-
-
-class Event:
-    def __init__(self, gpu, blocking=False):
-        self._gpu = gpu
-
-    def record(self, stream):
-        self.stream, self.position = stream, len(stream.work)
-
-    def query(self):
-        return self.stream.done >= self.position
-
-    def synchronize(self):
-        if threading.current_thread() is not threading.main_thread():
-            self._gpu.may_finish.wait()
-        self.stream.run_to(self.position)
 
 
 class GPU(torch.overrides.TorchFunctionMode):
@@ -63,7 +43,6 @@ class GPU(torch.overrides.TorchFunctionMode):
         super().__init__()
         self.current = self.model = Stream()
         self.launches = 0
-        self.may_finish = threading.Event()  # lets the plugin's background thread wait for its copies
 
     def __torch_function__(self, function, types, args=(), kwargs=None):
         if function is torch.Tensor.copy_ and (kwargs or {}).get("non_blocking"):
@@ -84,12 +63,9 @@ class GPU(torch.overrides.TorchFunctionMode):
 class StreamsTest(unittest.TestCase):
     def setUp(self):
         gpu = self.gpu = GPU()
-        self.enterContext(mock.patch.multiple(torch.cpu, Stream=Stream, Event=functools.partial(Event, gpu), stream=gpu.stream,
-                                              current_stream=lambda _=None: gpu.current))
+        self.enterContext(mock.patch.multiple(torch.cpu, Stream=Stream, stream=gpu.stream, current_stream=lambda _=None: gpu.current))
         self.enterContext(copying_with(gpu.launch))
         self.enterContext(gpu)
-        self.addCleanup(_in_flight.drain)
-        self.addCleanup(gpu.may_finish.set)
 
     def engines(self):
         yield Engine(LLAMA, "LBNHC")
@@ -108,7 +84,6 @@ class StreamsTest(unittest.TestCase):
         chunks = [engine.new_chunk(end - start) for start, end in zip(STARTS, ENDS)]
         for chunk in chunks:
             chunk.tensor.view(torch.uint8).fill_(value)
-            chunk.ref_count_up, chunk.ref_count_down = mock.Mock(), mock.Mock()
         return chunks
 
     def values(self, chunks):
@@ -139,47 +114,12 @@ class StreamsTest(unittest.TestCase):
         self.assertNotEqual(self.values(chunks), {7})
 
     def test_a_load_lies_between_two_forward_passes(self):
-        for mode in contextlib.nullcontext, _batches.in_background:
-            for engine in self.engines():
-                slots, seen = engine.take_slots(TOKENS), []
-                self.forward(engine, 7)  # for a request that has been preempted since
-                with mode():
-                    self.copy("batched_to_gpu", engine, self.chunks(engine, 9), slots)
-                self.gpu.model.work.append(lambda engine=engine, seen=seen: seen.append(engine.contents()))
-                self.gpu.model.synchronize()
-                self.assertEqual(seen[0][:, :, slots - engine.first_slot].unique().tolist(), [9])
-
-    def test_a_load_in_the_background_holds_its_pages(self):
-        engine = Engine(LLAMA, "LBNHC")
-        chunks = self.chunks(engine)
-        with _batches.in_background():
-            self.copy("batched_to_gpu", engine, chunks, engine.take_slots(TOKENS))
-        self.assertEqual([(chunk.ref_count_up.call_count, chunk.ref_count_down.call_count) for chunk in chunks], [(1, 0)] * 3)
-        self.gpu.may_finish.set()
-        _in_flight.drain()
-        self.assertEqual([chunk.ref_count_down.call_count for chunk in chunks], [1] * 3)
-
-    def store_in_background(self, new_blocks):
-        """Returns what a store puts into the cache if the next step, which has these new blocks, overwrites all."""
-        engine, put = Engine(LLAMA, "LBNHC"), []
-        chunks, slots = self.chunks(engine), engine.take_slots(TOKENS)
-        self.forward(engine, 7)
-        with _batches.in_background():
-            self.copy("batched_from_gpu", engine, chunks, slots)
-            _in_flight.finish_later(_batches.take_store(), lambda: put.append(self.values(chunks)))
-        self.assertEqual((self.gpu.model.done, put), (0, []), "the store has waited for the forward pass")
-        _in_flight.wait_for_blocks(new_blocks(slots // LLAMA.block_size))
-        self.forward(engine, 8)
-        self.gpu.model.synchronize()
-        self.gpu.may_finish.set()
-        _in_flight.drain()
-        return put
-
-    def test_a_step_waits_for_the_store_that_reads_its_new_block(self):
-        self.assertEqual(self.store_in_background(lambda blocks: [int(blocks[-1])]), [{7}])
-
-    def test_any_other_step_overtakes_the_store(self):
-        self.assertEqual(self.store_in_background(lambda blocks: [int(blocks.max()) + 1]), [{8}])
+        for engine in self.engines():
+            slots = engine.take_slots(TOKENS)
+            self.forward(engine, 7)  # for a request that has been preempted since
+            self.copy("batched_to_gpu", engine, self.chunks(engine, 9), slots)
+            self.gpu.model.synchronize()
+            self.assertEqual(engine.contents()[:, :, slots - engine.first_slot].unique().tolist(), [9])
 
     def test_a_chunk_takes_two_launches(self):
         engine = Engine(LLAMA, "BLNHC")

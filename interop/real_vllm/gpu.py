@@ -58,7 +58,7 @@ class GPUTest:
         with self._fixture.running(*setups) as (a, b):
             self._verify("guide", [a, b], READ)
             fixture, outputs = self._fixture.in_process, OutputChecker(self._seed)
-            prompt = outputs.store(a, "guide")  # No command waits for the index, because each must find what a response has stored.
+            prompt = outputs.store(a, "guide")
             fixture.command(prompt, "pin", a.name)
             fixture.command(prompt, "move", f"{a.name}/{CPU}", b.name, "--copy", *SLOW)
             first = self._load(a, prompt)  # Loads of the same bytes run the same kernels, so they round alike.

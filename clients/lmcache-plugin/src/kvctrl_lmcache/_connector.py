@@ -8,16 +8,14 @@
 import copy
 import logging
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 import torch
 
-from . import _new_blocks
 from ._cache import _cpu, _lookups
 from ._failed_loads import Failures, Schedule
-from ._gpu import _batches, _in_flight, _layers, _self_test, _spare_memory
+from ._gpu import _layers, _self_test, _spare_memory
 from ._lmcache import Connector, Entry, ForwardContext, Key, NewRequest, Scheduler, SchedulerOutput, StepMetadata, StorageManager, Tracker
 from ._sharing import _ranks, _rules
 from ._worker import _exit, _start
@@ -40,8 +38,6 @@ def register_kv_caches(original: Callable[..., None], connector: Connector, kv_c
         _start.check_disaggregation(connector)
         _layers.check(connector, engine, kv_caches)
         _spare_memory.withdraw(None, "the engine is starting")
-        if _batches.add_lanes(engine.gpu_connector, next(iter(kv_caches.values())).device):
-            connector.device = torch.device("cpu")  # LMCache would move each request's slots to the GPU, and so wait for the forward pass.
         _self_test.check(engine, list(kv_caches.values()))
     original(connector, kv_caches)
     _start.check(connector)  # A rank creates its storage only now.
@@ -66,7 +62,6 @@ def build_connector_meta(tracker: type[Tracker], original: Callable[..., StepMet
     if connector.lookup_client is not None:
         _rules.track_mock_requests(tracker.from_new_request, connector, output)
     _rules.restrict_step(connector, metadata)
-    _new_blocks.announce(connector._parent, metadata)
     if connector not in _schedules:
         _schedules[connector] = Schedule(connector._vllm_config.max_concurrent_batches)
     trackers, size = connector._request_trackers, connector._block_size
@@ -84,7 +79,7 @@ def start_load_kv(original: Callable[..., None], connector: Connector, context: 
     metadata = connector._parent._get_connector_metadata()
     if connector.use_layerwise or not getattr(metadata, "kvctrl_loads", None):
         return original(connector, context, **kwargs)
-    with _lookups.recording_loads() as loaded, _copying(connector):
+    with _lookups.recording_loads() as loaded:
         original(connector, with_attention_metadata(context), **kwargs)
     for request, (promised, blocks) in metadata.kvctrl_loads.items():
         if loaded.get(request, 0) < promised:
@@ -102,30 +97,20 @@ def with_attention_metadata(context: ForwardContext) -> ForwardContext:
 
 
 def wait_for_save(original: Callable[..., None], connector: Connector) -> None:
-    if not (engine := connector.lmcache_engine):
-        return original(connector)
-    engine.get_kv_events()  # Discards the previous step's events. If anything publishes them, it has taken them by now.
-    with _lookups.setting(_saving, connector), _copying(connector):
+    if engine := connector.lmcache_engine:
+        engine.get_kv_events()  # Discards the previous step's events. If anything publishes them, it has taken them by now.
+    with _lookups.setting(_saving, connector):
         original(connector)
 
 
 def batched_put(original: Callable[..., None], storage: StorageManager, keys: list[Key], memory_objs: list[Entry], *args: object,
                 **kwargs: object) -> None:
-    """Puts a store's chunks once they are complete. Only then has the GPU run their step, which a failed load may have affected."""
-    connector = _saving.get()
-    if connector is None:
-        return original(storage, keys, memory_objs, *args, **kwargs)
-    step, failures = getattr(connector._parent._get_connector_metadata(), "kvctrl_step", None), _failures_of(connector)
-
-    def put() -> None:
-        if step is not None and failures.may_affect(step):
+    """Drops the chunks of a step that a failed load may have affected. Only now is it certain that the GPU has run that step."""
+    if connector := _saving.get():
+        step = getattr(connector._parent._get_connector_metadata(), "kvctrl_step", None)
+        if step is not None and _failures_of(connector).may_affect(step):
             return _cpu.release(memory_objs)
-        original(storage, keys, memory_objs, *args, **kwargs)
-
-    if store := _batches.take_store():
-        _in_flight.finish_later(store, put)
-    else:
-        put()
+    original(storage, keys, memory_objs, *args, **kwargs)
 
 
 def handle_invalid_blocks(original: Callable[..., set[str]], scheduler: Scheduler, invalid: set[int], *args: object) -> set[str]:
@@ -149,14 +134,6 @@ def get_finished(original: Callable[..., object], connector: Connector, finished
         for request in finished_req_ids:
             _lookups.finish(engine, request)
     return original(connector, finished_req_ids)
-
-
-def _copying(connector: Connector) -> AbstractContextManager[None]:
-    """With enable_pd, and when MLA's first rank broadcasts, LMCache relies on a copy having ended when it returns."""
-    engine = connector.lmcache_engine
-    must_wait = engine is None or engine.config.enable_pd or engine.save_only_first_rank
-    can_protect_blocks = _new_blocks.are_announced(connector._parent._get_connector_metadata())
-    return _batches.in_background() if can_protect_blocks and not must_wait else nullcontext()
 
 
 def _failures_of(connector: Connector) -> Failures:

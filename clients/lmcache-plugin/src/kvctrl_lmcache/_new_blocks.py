@@ -27,10 +27,6 @@ def announce(connector: object, metadata: object) -> None:
         blocks.clear()
 
 
-def are_announced(metadata: object) -> bool:
-    return hasattr(metadata, "kvctrl_new_blocks")
-
-
 def handle_preemptions(wait: Wait, original: Callable[..., None], connector: object, metadata: object) -> None:
     """vLLM calls this before every step."""
     wait(getattr(metadata, "kvctrl_new_blocks", ()))

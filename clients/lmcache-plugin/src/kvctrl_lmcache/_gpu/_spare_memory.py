@@ -12,7 +12,6 @@ import torch
 
 from .. import _upstream
 from .._lmcache import Executor, RankWorker
-from . import _in_flight
 
 T = TypeVar("T")
 
@@ -50,11 +49,10 @@ def run_with(size: int, device_index: int, work: Callable[[], T]) -> T:
 
 
 def withdraw(_worker: RankWorker | None, reason: str) -> None:
-    """Returns when the plugin has stopped using the GPU."""
+    """Returns when the running command has stopped using the GPU."""
     global _obstacle
     with _in_use:
         _obstacle = reason
-    _in_flight.drain()
 
 
 def offer(worker: RankWorker) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TypeVar
 
-from .._gpu import _in_flight
 from .._lmcache import CacheLayout, EngineCore, Executor, Request
 from .._mp import _names
 from . import _adapters, _generations, _plugins, _ranks, _settings, _weights
@@ -19,7 +18,7 @@ _logger = logging.getLogger(__package__)
 
 def ask_ranks(executor: Executor, step: Callable[..., T], *args: object) -> list[T]:
     """Each rank gets the call after the steps that were scheduled before, and so after their stores."""
-    return executor.collective_rpc(_in_flight.after_copies, args=(step, *args))
+    return executor.collective_rpc(step, args=args)
 
 
 class Tracker:

@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 
 from .._cache import _clearing, _pins
-from .._gpu import _in_flight
 from .._lmcache import DISK, Engine, Worker
 from .._moves import _options
 from . import _fence
@@ -51,7 +50,6 @@ class _CommandSocket:
             request: bytes = await self._socket.recv()
             header = msgspec.msgpack.decode(request, type=_Header)
             self._fence.admit(header)
-            await _in_flight.wait_for_ended_steps(header.kvctrl_time_limit_ms / 1000)
             _options.remember(header)
             response = await self._run(self._worker.lmcache_engine, header, request)
             if response is None:
