@@ -8,8 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/share"
 )
 
-// headerThrottle carries a share.Throttle in the leader's response to a forwarded command. Releases before 0.15.0
-// neither send nor read it.
+// headerThrottle carries a share.Throttle in the leader's response to a forwarded command.
 const (
 	headerThrottle = "Kvctrl-Throttle"
 	throttleFormat = "duration-ns=%d interval-ns=%d by-length=%t"
