@@ -93,8 +93,11 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 	i.ambiguous = 0
 	i.guessed = nil
 	names := p.resolverFor(i)
+	skipped := false
 	for {
-		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token}
+		page := &plan.List{
+			Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token, FindSkipped: !skipped,
+		}
 		t.Do(page)
 		pause := purgeRetryDelay
 		switch {
@@ -102,10 +105,11 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 			if err := p.readPage(t, i, page, names, deletes); err != nil {
 				return err
 			}
+			skipped = skipped || page.Skipped
 			if page.Next == "" {
 				i.done = true
 				i.at = p.Now()
-				i.err = p.listingGap(names)
+				i.err = p.listingGap(names, skipped)
 				return nil
 			}
 			token = page.Next

@@ -53,7 +53,10 @@ func (p *purger) modelOutsideBucket() string {
 }
 
 // listingGap returns why a complete listing may have missed objects of the purge, or "".
-func (p *purger) listingGap(names *spelling.Resolver) string {
+func (p *purger) listingGap(names *spelling.Resolver, skipped bool) string {
+	if skipped {
+		return "the bucket has objects whose names the server cannot read; remove them, or give LMCache its own bucket"
+	}
 	model := p.modelOutsideBucket()
 	if model == "" || names.PreservesNames() {
 		return ""

@@ -18,10 +18,14 @@ type List struct {
 	Server  directory.Server
 	Adapter string
 	Token   string // the Next of the previous page, or empty
+	// FindSkipped asks for Skipped, which can take two more requests.
+	FindSkipped bool
 
 	Objects []ListedObject
 	Next    string // empty on the last page
-	Err     error  // an *Error
+	// Skipped is true if the page has objects that the server has left out, because it cannot read their names.
+	Skipped bool
+	Err     error // an *Error
 }
 
 // ListedObject is a key in a listing, with its size in bytes.

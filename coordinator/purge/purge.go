@@ -125,7 +125,7 @@ const (
 	ServerExpired = "server_expired"
 	// ReportsLost means that reports about a store turned out to be missing while the purge ran.
 	ReportsLost = "reports_lost"
-	// LeftoverFiles means that a disk has matching files that LMCache cannot delete, such as temporary ones.
+	// LeftoverFiles means that a disk has files that may match and that LMCache cannot delete, such as temporary ones.
 	LeftoverFiles = "leftover_files"
 	// AmbiguousName means that a bucket has objects that may be the model's under another spelling, or another model's.
 	AmbiguousName = "ambiguous_name"

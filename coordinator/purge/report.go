@@ -99,7 +99,7 @@ var explanations = map[string]struct{ detail, advice string }{
 	ReportsLost: {"has missing reports, so the chunks in them may remain",
 		inspectionAdvice},
 	LeftoverFiles: {"has files that may hold matching data, and that the MP server cannot delete",
-		"delete them on the server's machine, and purge again"},
+		"delete them on the server's machine, or move them out of the directory, and purge again"},
 	AmbiguousName: {"has objects that may be this model's, because some stores change the slashes in a name",
 		"unless a different model needs them, purge the listed name and any other spelling of it too"},
 	EngineCache: {"still holds matching blocks in its own caches", "restart the engine"},

@@ -109,6 +109,11 @@ func TestScan_ReportsLeftovers(t *testing.T) {
 		{"unknown tags", "m@0x01000100@0@ab@t@x2-AAAA.data", 0,
 			diskscan.Unindexable{Unparsable: 1, UnparsableBytes: fileBytes}},
 		{"older name", "m@0x01000100@ab.data", 0, diskscan.Unindexable{Unparsable: 1, UnparsableBytes: fileBytes}},
+		{"unknown hashed name", "l-" + strings.Repeat("ab", 32) + ".data", time.Hour,
+			diskscan.Unindexable{Unparsable: 1, UnparsableBytes: fileBytes}},
+		{"new hashed name without an event", "l-" + strings.Repeat("ab", 32) + ".data", 0,
+			diskscan.Unindexable{Unparsable: 1, UnparsableBytes: fileBytes}},
+		{"large file", "chunk", 0, diskscan.Unindexable{Foreign: 1, ForeignBytes: fileBytes}},
 		{"renamed chunk", chunk + ".bak", 0, diskscan.Unindexable{Foreign: 1, ForeignBytes: fileBytes}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -235,7 +240,7 @@ func TestSidecar_TellsAnEmptiedDirectoryFromAnUnknownLayout(t *testing.T) {
 	d.store(keys(0, 20)...)
 	d.mkdir("tmp")
 	d.writeFile("tmp/"+diskscan.FileName(key(20)), time.Hour)
-	d.writeFile("notes.txt", time.Hour)
+	d.writeNotes()
 	sidecar := d.sidecar(d.path, diskscan.SameDirectory)
 	d.wantScan(sidecar, true, true)
 	d.unlink(keys(0, 20)...)

@@ -42,6 +42,14 @@ func (d *disk) writeFile(name string, age time.Duration) {
 	}
 }
 
+const notes = "too short for a chunk"
+
+func (d *disk) writeNotes() {
+	if err := os.WriteFile(filepath.Join(d.path, "notes.txt"), []byte(notes), 0o644); err != nil {
+		d.t.Fatal(err)
+	}
+}
+
 // write creates files without events, and store with them.
 func (d *disk) write(keys ...chunks.Key) {
 	d.leave(keys...)
@@ -198,14 +206,14 @@ func TestScan_MakesTheIndexAgreeWithTheDirectory(t *testing.T) {
 	d.store(append(keys(0, 10), ambiguous)...)
 	d.unlink(keys(0, 4)...)
 	d.write(append(keys(10, 15), tagged)...)
-	d.writeFile("notes.txt", 0)
+	d.writeNotes()
 	if err := os.Mkdir(filepath.Join(d.path, "m@0x01000100@0@ab.data"), 0o755); err != nil {
 		t.Fatal(err)
 	}
 
 	// The directory has 7 of the 11 reported files, 6 unreported ones, and 2 foreign entries. Server b has 101 files.
 	want := diskscan.Result{Instance: "a", Adapter: "fs", Confirmed: true, Files: 13, Added: 6, Removed: 4}
-	want.StoreID, want.Foreign, want.ForeignBytes = "local:"+d.path, 2, fileBytes
+	want.StoreID, want.Foreign, want.ForeignBytes = "local:"+d.path, 2, int64(len(notes))
 	if got := d.scan(); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

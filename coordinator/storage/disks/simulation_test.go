@@ -28,7 +28,9 @@ var traceFlag = flag.Bool("trace-fleet", false, "log every event of the simulate
 
 const fileBytes = simulation.ObjectBytes
 
-var engines = []mpmodel.Engine{{Model: "org/m", Ranks: 1}, {Model: "a-SEP-b", Ranks: 1}, {Model: "theirs", Ranks: 1}}
+var engines = []mpmodel.Engine{
+	{Model: "org/m", Ranks: 1}, {Model: "a-SEP-b", Ranks: 1}, {Model: "theirs", Ranks: 1}, {Model: longModel, Ranks: 1},
+}
 
 type fleet struct {
 	t   *testing.T

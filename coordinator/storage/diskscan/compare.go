@@ -1,6 +1,7 @@
 package diskscan
 
 import (
+	"cmp"
 	"context"
 	"hash/maphash"
 	"slices"
@@ -34,7 +35,8 @@ type comparison struct {
 	isIndexed []bool
 	others    others
 	// empty holds the empty files to delete.
-	empty []entry
+	empty  []emptyFile
+	hashed hashedFiles
 	// patterns caches the results of parsePattern for patterns without a salt.
 	patterns map[pattern]parsedPattern
 	// spellings has the encodings of tags in the directory that differ from the result of encodeTags.
@@ -62,6 +64,7 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 	c := &comparison{
 		Scan: s, seed: maphash.MakeSeed(),
 		patterns: map[pattern]parsedPattern{}, spellings: map[chunks.Tags][]string{},
+		hashed: hashedFiles{empty: map[uint64]time.Duration{}, pending: map[uint64]listedFile{}},
 	}
 	s.results = make([]SearchResult, len(s.searches))
 	c.others.onLeftover = c.searchLeftover
@@ -94,11 +97,25 @@ func (s *Scan) compare(ctx context.Context) (*comparison, error) {
 		c.missing = keyList{}
 		c.unlisted = map[uint64]bool{}
 		c.isIndexed = make([]bool, len(c.files))
+		c.hashed.emptyKeys = nil
+		c.hashed.searched = keyList{}
 	}, c.addIndexed)
-	if err != nil || c.indexed.present == int64(len(c.files)) && len(c.missing.keys) == 0 {
-		return c, err
+	if err != nil {
+		return nil, err
 	}
-	return c, c.listUnindexed(ctx)
+	for _, file := range c.hashed.emptyKeys {
+		c.chooseEmpty(file)
+	}
+	if err := c.searchHashed(); err != nil {
+		return nil, err
+	}
+	if !slices.Contains(c.isIndexed, false) && len(c.missing.keys) == 0 {
+		return c, nil
+	}
+	if err := c.listUnindexed(ctx); err != nil {
+		return nil, err
+	}
+	return c, c.settleHashed(ctx)
 }
 
 // listFiles records the fingerprint of each chunk file, and counts the other entries.
@@ -119,11 +136,13 @@ func (c *comparison) listFiles(ctx context.Context) error {
 			return err
 		}
 		switch family, hash, kind := c.parse(buffer[:0], name); {
+		case kind == hashedName:
+			c.addHashed(name, size, age)
 		case kind != chunkName:
 			c.others.unknownTags = c.others.unknownTags || kind == unknownTags
 			c.others.addFile(e, size, age)
 		case size == 0:
-			c.addEmpty(e, family, age)
+			c.addEmpty(emptyFile{entry: e, key: family.Key(slices.Clone(hash)), age: age})
 		default:
 			c.searchFile(family, size)
 			c.files = append(c.files, c.fingerprint(c.familySum(family), hash))
@@ -141,11 +160,17 @@ func (c *comparison) listUnindexed(ctx context.Context) error {
 	return c.Directory.List(func(name string, isFile bool) error {
 		c.progress()
 		family, hash, kind := c.parse(buffer[:0], name)
-		if !isFile || kind != chunkName {
+		if !isFile || kind != chunkName && kind != hashedName {
 			return ctx.Err()
 		}
 		sum := c.fingerprint(c.familySum(family), hash)
+		if kind == hashedName {
+			sum = c.nameSum(name)
+		}
 		if i, listed := slices.BinarySearch(c.files, sum); listed && !c.isIndexed[i] {
+			if kind == hashedName {
+				return cmp.Or(c.addUnindexedHashed(name), ctx.Err())
+			}
 			c.unindexed.add(family, hash)
 		} else if c.unlisted[sum] {
 			delete(c.unlisted, sum)
@@ -157,6 +182,9 @@ func (c *comparison) listUnindexed(ctx context.Context) error {
 
 // parse returns the key in a file name. It appends the hash to dst.
 func (c *comparison) parse(dst []byte, name string) (f Family, hash []byte, kind nameKind) {
+	if isHashedName(name) {
+		return f, nil, hashedName
+	}
 	p, hash, ok := splitName(dst, name)
 	if !ok {
 		return f, nil, foreignName
@@ -193,16 +221,34 @@ func (c *comparison) fingerprint(familySum uint64, hash []byte) uint64 {
 	return familySum ^ maphash.Bytes(c.seed, hash)
 }
 
+// nameSum returns the fingerprint of a file with a hashed name.
+func (c *comparison) nameSum(name string) uint64 { return maphash.String(c.seed, name) }
+
 // addIndexed looks up indexed keys in the listing.
 func (c *comparison) addIndexed(g *Group) {
 	c.progress()
 	familySum := c.familySum(g.Family)
+	names := namesOf(g.Family)
 	for _, hash := range g.Hashes {
 		sum := c.fingerprint(familySum, hash)
+		if names.isHashed(hash) {
+			name := names.fileName(hash)
+			sum = c.nameSum(name)
+			if age, isEmpty := c.hashed.empty[sum]; isEmpty {
+				file := emptyFile{entry: entry{dir: c.Directory, name: name}, key: g.Key(hash), age: age}
+				c.hashed.emptyKeys = append(c.hashed.emptyKeys, file)
+				if c.mayStillGrow(file) { // Its key could not be indexed again.
+					continue
+				}
+			}
+		}
 		i, present := slices.BinarySearch(c.files, sum)
 		switch {
 		case present:
 			c.isIndexed[i] = true
+			if names.isHashed(hash) && c.isSearched(g.Family) {
+				c.hashed.searched.add(g.Family, hash)
+			}
 		case g.Tags != "" && c.others.unknownTags: // One of those files may be this key's.
 			continue
 		default:
@@ -228,7 +274,7 @@ func (c *comparison) addIndexed(g *Group) {
 // a hit without data.
 func (c *comparison) stat(f Family, hash []byte) (size int64, age time.Duration, found bool, err error) {
 	for _, encodedTags := range append([]string{encodeTags(f.Tags)}, c.spellings[f.Tags]...) {
-		if size, age, found, err = c.Directory.Stat(patternOf(f, encodedTags).name(hash)); found || err != nil {
+		if size, age, found, err = c.Directory.Stat(patternOf(f, encodedTags).fileName(hash)); found || err != nil {
 			break
 		}
 	}

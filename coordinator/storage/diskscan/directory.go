@@ -75,8 +75,7 @@ func (d *localDirectory) List(visit func(name string, isFile bool) error) error 
 }
 
 func (d *localDirectory) Stat(name string) (size int64, age time.Duration, found bool, err error) {
-	const maxNameBytes = 255
-	if len(name) > maxNameBytes || !filepath.IsLocal(name) || filepath.Base(name) != name {
+	if !filepath.IsLocal(name) || filepath.Base(name) != name {
 		return 0, 0, false, nil // The index can hold keys that no file is named after.
 	}
 	file := d.resolved.join(name)

@@ -17,22 +17,39 @@ const (
 	keysPerDelete = 500
 )
 
-// addEmpty counts an empty chunk file, and decides whether to delete it.
-func (c *comparison) addEmpty(e entry, f Family, age time.Duration) {
-	if f.Model == probeModel {
+// emptyFile is an empty file with its key.
+type emptyFile struct {
+	entry
+	key chunks.Key
+	age time.Duration
+}
+
+// addEmpty counts an empty file whose name shows its key.
+func (c *comparison) addEmpty(file emptyFile) {
+	if file.key.Model == probeModel {
 		return // Deleting it would confirm another sidecar's directory.
 	}
 	c.others.Empty++
+	c.chooseEmpty(file)
+}
+
+// mayStillGrow reports whether to leave a file for now, because a network file system may have yet to show its size.
+func (c *comparison) mayStillGrow(file emptyFile) bool {
+	return file.age < maxWriteTime && !c.isSearched(FamilyOf(file.key))
+}
+
+// chooseEmpty decides whether to delete a file.
+func (c *comparison) chooseEmpty(file emptyFile) {
 	switch {
 	case c.Delete == nil:
-		c.others.addLeftover(e)
-	case age < maxWriteTime && !c.isSearched(f): // A network file system may have yet to show its size.
+		c.others.addLeftover(file.entry)
+	case c.mayStillGrow(file):
 		c.leftEmpty = true
 	case len(c.empty) == maxEmpty:
 		c.leftEmpty = true
-		c.others.addLeftover(e)
+		c.others.addLeftover(file.entry)
 	default:
-		c.empty = append(c.empty, e)
+		c.empty = append(c.empty, file)
 	}
 }
 
@@ -49,10 +66,9 @@ func (c *comparison) deleteEmpty() {
 		for _, e := range entries {
 			switch size, _, found, err := e.dir.Stat(e.name); {
 			case size > 0: // The chunk has been stored again.
-				family, _, _ := c.parse(nil, e.name)
-				c.searchFile(family, size)
+				c.searchFile(FamilyOf(e.key), size)
 			case found, err != nil:
-				c.others.addLeftover(e)
+				c.others.addLeftover(e.entry)
 			default:
 				c.result.DeletedEmpty++
 			}
@@ -61,11 +77,10 @@ func (c *comparison) deleteEmpty() {
 }
 
 // stillEmpty returns the keys of the files that have not changed since the listing.
-func (c *comparison) stillEmpty(entries []entry) (keys []chunks.Key) {
+func (c *comparison) stillEmpty(entries []emptyFile) (keys []chunks.Key) {
 	for _, e := range entries {
 		if size, _, found, _ := e.dir.Stat(e.name); found && size == 0 {
-			family, hash, _ := c.parse(nil, e.name)
-			keys = append(keys, family.Key(hash))
+			keys = append(keys, e.key)
 		}
 	}
 	return keys

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io/fs"
 	"path"
+	"regexp"
 	"strings"
 	"time"
 )
@@ -20,7 +21,14 @@ const (
 	settleTime = time.Second
 	// maxRecent bounds others.recent.
 	maxRecent = 1000
+	// minChunkBytes is less than the chunk of any real model, even if it is compressed.
+	minChunkBytes = 64 << 10
 )
+
+var errTooDeep = errors.New("too many levels of subdirectories")
+
+// chunkLikeName matches the separators of a key, the extensions of its files, and anything like a hash.
+var chunkLikeName = regexp.MustCompile(`(?s)@.*@|\.(data|tmp)\b|[[:xdigit:]]{16}`)
 
 // Unindexable counts the entries of a directory that the index cannot hold.
 type Unindexable struct {
@@ -30,7 +38,7 @@ type Unindexable struct {
 	TemporaryBytes int64 `json:"temporary_bytes"`
 	// Empty counts the chunk files without data, as a power loss leaves them.
 	Empty int64 `json:"empty"`
-	// Unparsable counts the *.data files whose names this release cannot read.
+	// Unparsable counts the *.data files whose keys are unknown.
 	Unparsable      int64 `json:"unparsable"`
 	UnparsableBytes int64 `json:"unparsable_bytes"`
 	// Foreign counts all other entries of the directory itself.
@@ -68,8 +76,13 @@ type entry struct {
 
 func (e entry) path() string { return path.Join(e.parent, e.name) }
 
-// mayBeChunk reports whether a name has the separators of a key. It also accepts names from later LMCache versions.
-func (e entry) mayBeChunk() bool { return strings.Count(e.name, "@") >= 2 }
+// hasKeyName reports whether a name has the separators of a key. It also accepts names from later LMCache versions.
+func (e entry) hasKeyName() bool { return strings.Count(e.name, "@") >= 2 }
+
+// mayBeChunk is false only if both the name and the size of a file rule out that it holds a chunk.
+func (e entry) mayBeChunk(size int64) bool {
+	return size >= minChunkBytes || chunkLikeName.MatchString(e.name)
+}
 
 func (o *others) addLeftover(e entry) {
 	o.Leftovers++
@@ -86,7 +99,7 @@ func (o *others) addUnknown(e entry) {
 	o.unknown++
 	if !o.hasKeyNames {
 		o.unknownFile = e.path()
-		o.hasKeyNames = e.mayBeChunk()
+		o.hasKeyNames = e.hasKeyName()
 	}
 }
 
@@ -96,6 +109,7 @@ func (o *others) addFile(e entry, size int64, age time.Duration) {
 	isData := strings.HasSuffix(e.name, dataSuffix)
 	nested := e.parent != ""
 	switch {
+	case nested && !chunkLikeName.MatchString(e.name): // Only its subdirectory is counted.
 	case nested, strings.HasSuffix(e.name, temporarySuffix):
 		o.addTemporary(e, size, age)
 		if isData && o.chunksIn == "" {
@@ -109,7 +123,7 @@ func (o *others) addFile(e entry, size int64, age time.Duration) {
 		o.Foreign++
 		o.ForeignBytes += size
 	}
-	if e.mayBeChunk() {
+	if e.mayBeChunk(size) {
 		o.addLeftover(e)
 	}
 }
@@ -117,31 +131,28 @@ func (o *others) addFile(e entry, size int64, age time.Duration) {
 func (o *others) addTemporary(e entry, size int64, age time.Duration) {
 	o.Temporary++
 	o.TemporaryBytes += size
-	switch {
-	case !e.mayBeChunk():
-	case age < maxWriteTime && len(o.recent) < maxRecent:
+	if age < maxWriteTime && len(o.recent) < maxRecent {
 		o.recent = append(o.recent, e)
-	default:
+	} else {
 		o.addLeftover(e)
 	}
 }
 
-// addSubdirectory counts the chunk files below an entry that is not a file.
+// addSubdirectory counts the files below an entry that is not a file. A directory that it cannot search is a leftover.
 func (o *others) addSubdirectory(ctx context.Context, e entry) error {
 	relative := e.path()
-	if relative == "lost+found" || strings.Count(relative, "/") >= maxDepth {
+	if relative == "lost+found" {
 		return nil
 	}
 	dir, err := e.dir.Subdirectory(e.name)
 	if dir != nil {
 		err = dir.List(func(name string, isFile bool) error {
+			if strings.Count(relative, "/") >= maxDepth {
+				return errTooDeep
+			}
 			child := entry{dir: dir, parent: relative, name: name}
 			if !isFile {
 				return o.addSubdirectory(ctx, child)
-			}
-			if !child.mayBeChunk() {
-				o.addUnknown(child)
-				return ctx.Err()
 			}
 			size, age, found, err := dir.Stat(name)
 			if found {

@@ -1,10 +1,10 @@
 package diskscan
 
 import (
-	"bytes"
+	"crypto/sha256"
 	"encoding/base64"
 	"encoding/hex"
-	"encoding/json"
+	"encoding/json/v2"
 	"fmt"
 	"strconv"
 	"strings"
@@ -17,14 +17,17 @@ import (
 //
 //	MODEL@0xRANK@GROUP@HASH[@SALT].data
 //	MODEL@0xRANK@GROUP@HASH@SALT@x1-TAGS.data    from LMCache 0.5.8 on; SALT may be empty
+//	l-SHA256.data                                from LMCache 0.5.9 on, instead of a name that is too long
 //
-// The numbers and the hash are in lowercase hexadecimal, and TAGS is a JSON object in base64url.
+// The numbers and the hashes are in lowercase hexadecimal, and TAGS is a JSON object in base64url.
 
 const (
 	dataSuffix      = ".data"
 	temporarySuffix = ".tmp"
 	slashInName     = "-SEP-"
 	jsonTagsPrefix  = "x1-"
+	hashedPrefix    = "l-"
+	maxFileName     = 255
 )
 
 // nameKind classifies the name of a file.
@@ -33,13 +36,33 @@ type nameKind uint8
 const (
 	foreignName nameKind = iota
 	chunkName            // the file of a key
+	hashedName           // the file of a key that the name does not show
 	unknownTags          // the file of a key whose tags are in an encoding that this release cannot read
 )
 
 // pattern is the file name of a family's keys, without the chunk hash.
 type pattern struct{ prefix, suffix string }
 
-func (p pattern) name(hash []byte) string { return p.prefix + hex.EncodeToString(hash) + p.suffix }
+// isHashed reports whether LMCache replaces the name of a chunk's file with its hash.
+func (p pattern) isHashed(hash []byte) bool {
+	return len(p.prefix)+hex.EncodedLen(len(hash))+len(p.suffix) > maxFileName
+}
+
+// fileName returns the name of a chunk's file.
+func (p pattern) fileName(hash []byte) string {
+	name := p.prefix + hex.EncodeToString(hash) + p.suffix
+	if !p.isHashed(hash) {
+		return name
+	}
+	sum := sha256.Sum256([]byte(name))
+	return hashedPrefix + hex.EncodeToString(sum[:]) + dataSuffix
+}
+
+func isHashedName(name string) bool {
+	digits, hasPrefix := strings.CutPrefix(name, hashedPrefix)
+	digits, hasSuffix := strings.CutSuffix(digits, dataSuffix)
+	return hasPrefix && hasSuffix && len(digits) == 2*sha256.Size && strings.Trim(digits, "0123456789abcdef") == ""
+}
 
 // cutSalt returns the salt, and the pattern of the same family without one.
 func (p pattern) cutSalt() (unsalted pattern, salt string) {
@@ -76,21 +99,22 @@ func patternOf(f Family, encodedTags string) pattern {
 	return p
 }
 
-// encodeTags returns the field of a file name for a family's tags.
+// namesOf returns the pattern of a family as LMCache spells it.
+func namesOf(f Family) pattern { return patternOf(f, encodeTags(f.Tags)) }
+
+// encodeTags returns the field of a file name for a family's tags. Like LMCache, it sorts them and escapes only what
+// JSON requires. A hashed name depends on every byte.
 func encodeTags(tags chunks.Tags) string {
 	if tags == "" {
 		return ""
 	}
-	var text bytes.Buffer
-	encoder := json.NewEncoder(&text)
-	encoder.SetEscapeHTML(false)
-	_ = encoder.Encode(tags.Map()) // A map of strings always has an encoding.
-	return jsonTagsPrefix + base64.RawURLEncoding.EncodeToString(bytes.TrimSpace(text.Bytes()))
+	text, _ := json.Marshal(tags.Map(), json.Deterministic(true)) // Tags are valid UTF-8.
+	return jsonTagsPrefix + base64.RawURLEncoding.EncodeToString(text)
 }
 
 // FileName returns the name of a key's file.
 func FileName(key chunks.Key) string {
-	return patternOf(FamilyOf(key), encodeTags(key.Tags)).name(key.Hash)
+	return namesOf(FamilyOf(key)).fileName(key.Hash)
 }
 
 // splitName splits a file name around its chunk hash, and appends the hash to dst.

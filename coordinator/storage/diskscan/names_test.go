@@ -52,3 +52,25 @@ func TestNames_RejectsOtherSpellings(t *testing.T) {
 		}
 	}
 }
+
+func TestFileName_HashesLongNames(t *testing.T) {
+	key := chunks.Key{
+		Model: strings.Repeat("m", 200), Rank: 0x01000100, Hash: []byte{0xde, 0xad, 0xbe, 0xef}, Salt: "t",
+		Tags: chunks.NewTags(map[string]string{"a": "<\u2028\x7f\b\x01ü", "kv_dtype": "bf16"}),
+	}
+	// Python has computed this name with msgspec, as LMCache does.
+	const want = "l-b844c69c3e595028b738fac90602e7e702801483f85a6d57ab97711bd9d9495b.data"
+	if got := FileName(key); got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+
+	// The limit is in bytes.
+	key = chunks.Key{Model: "ü", Hash: []byte{1}}
+	key.Model += strings.Repeat("m", maxFileName-len(FileName(key)))
+	for _, want := range []nameKind{chunkName, hashedName} {
+		if _, got := parseName(FileName(key)); got != want {
+			t.Errorf("a model of %d bytes: got the kind %d, want %d", len(key.Model), got, want)
+		}
+		key.Model += "m"
+	}
+}

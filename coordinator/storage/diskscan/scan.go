@@ -123,7 +123,7 @@ func (s *Scan) Run(ctx context.Context) (Result, error) {
 		return s.result, err
 	}
 	s.result.StoreID = c.store.ID
-	s.result.Files = int64(len(c.files))
+	s.result.Files = int64(len(c.files)) - c.hashed.unattributed
 	s.result.Confirmed = s.Force || c.isConfirmed()
 	c.deleteEmpty()
 	c.others.settle(s.Sleep)

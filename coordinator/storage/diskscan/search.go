@@ -85,7 +85,7 @@ func (c *comparison) searchLeftover(e entry) {
 		stem = strings.TrimSuffix(e.name, dataSuffix)
 	}
 	family, _, kind := c.parse(buffer[:0], stem+dataSuffix)
-	isKnown := stem != e.name && kind != foreignName
+	isKnown := stem != e.name && (kind == chunkName || kind == unknownTags)
 	for i, search := range c.searches {
 		if isKnown && !search.matches(family) {
 			continue

@@ -3,6 +3,8 @@ package diskscan
 import (
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -37,6 +39,13 @@ func TestSearch_FindsFilesAndLeftovers(t *testing.T) {
 		"org-SEP-m@0x01000100@0@ab@b@x2-AAAA.data":             neither,
 		"org-SEP-m@0x01000100@0@ab@a.data.bak":                 leftover,
 		"a later@format@of names.data":                         leftover,
+		"h-1.data":                                             leftover,
+		"h-1.tmp":                                              leftover,
+		"ab/cd/h-1.data":                                       leftover,
+		".nfs000000000a1b2c3d00000001":                         leftover,
+		"l-" + strings.Repeat("0", 64) + ".data":               leftover,
+		"l-" + strings.Repeat("0", 64) + ".tmp":                leftover,
+		"docs/notes.txt":                                       neither,
 		"notes.txt":                                            neither,
 	} {
 		root := t.TempDir()
@@ -62,5 +71,41 @@ func TestSearch_FindsFilesAndLeftovers(t *testing.T) {
 		if got := scan.results[0]; got != result {
 			t.Errorf("%s: got %+v, want %+v", name, got, result)
 		}
+	}
+}
+
+// indexedKeys is a Cluster with the keys of one family.
+type indexedKeys struct {
+	emptyIndex
+	Group
+}
+
+func (k indexedKeys) ReadIndex(start func(Target), keys func(*Group)) error {
+	start(Target{Adapter: "fs"})
+	if keys != nil {
+		keys(&k.Group)
+	}
+	return nil
+}
+
+func TestSearch_AttributesHashedNamesByTheIndex(t *testing.T) {
+	group := Group{Family: Family{Model: strings.Repeat("m", maxFileName), Salt: "a"}, Hashes: []Hash{{1}}}
+	root := t.TempDir()
+	if err := os.WriteFile(filepath.Join(root, FileName(group.Key(Hash{1}))), []byte("data"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	dir, err := Open(root)
+	if err != nil {
+		t.Fatal(err)
+	}
+	scan := Scan{
+		Directory: dir, Cluster: indexedKeys{Group: group}, Force: true, Now: time.Now, Sleep: func(time.Duration) {},
+		searches: []Search{{Salt: new("a")}, {Salt: new("b")}},
+	}
+	if _, err := scan.Run(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if want := []SearchResult{{Files: 1, Bytes: 4}, {}}; !slices.Equal(scan.results, want) {
+		t.Errorf("got %+v, want %+v", scan.results, want)
 	}
 }
