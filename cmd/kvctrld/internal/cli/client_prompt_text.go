@@ -161,7 +161,7 @@ var requestStart = regexp.MustCompile(`^\[?\s*\{`)
 func parseText(text string) (in textInput, err error) {
 	trimmed := strings.TrimSpace(text)
 	object := trimmed
-	if strings.HasPrefix(trimmed, "[") {
+	if strings.HasPrefix(trimmed, "[") && tokenids.RequestFields(trimmed)["token_ids"] == nil {
 		object = `{"messages":` + trimmed + "}"
 	}
 	fields := tokenids.RequestFields(object)

@@ -385,11 +385,16 @@ func ParsePrompt(text string) (p Prompt, err error) {
 	return p, err
 }
 
-// RequestFields returns the fields of a text that is one JSON object, or nil for any other text. For a line of an
-// OpenAI batch file, it returns the fields of the request in that line.
+// RequestFields returns the fields of a text that is one JSON object, or nil for any other text. The object may be the
+// only element of a list, as vLLM renders a completion. For a line of an OpenAI batch file, it returns the fields of
+// the request in that line.
 func RequestFields(text string) map[string]json.RawMessage {
 	var fields, body map[string]json.RawMessage
-	if json.Unmarshal([]byte(strings.TrimSuffix(strings.TrimSpace(text), ",")), &fields) != nil {
+	var list []map[string]json.RawMessage
+	data := []byte(strings.TrimSuffix(strings.TrimSpace(text), ","))
+	if json.Unmarshal(data, &list) == nil && len(list) == 1 {
+		fields = list[0]
+	} else if json.Unmarshal(data, &fields) != nil {
 		return nil
 	}
 	isBatchLine := fields["custom_id"] != nil || fields["url"] != nil

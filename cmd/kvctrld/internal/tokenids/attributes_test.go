@@ -1,6 +1,7 @@
 package tokenids
 
 import (
+	"reflect"
 	"strings"
 	"testing"
 
@@ -40,7 +41,7 @@ func TestParsePromptKeepsTheAttributesInEveryFormat(t *testing.T) {
 func TestParsePromptRejectsRequestsInOtherSyntaxes(t *testing.T) {
 	const request = `{"cache_salt":"bob","token_ids":[7,8]}`
 	for text, want := range map[string]string{
-		`[` + request + `]`:                               "no token IDs found in the JSON",
+		`[` + request + `,{}]`:                            "no token IDs found in the JSON",
 		`{"request": ` + request + `}`:                    "no token IDs found in the JSON",
 		`curl -d '` + request + `'`:                       "want plain numbers",
 		`{'cache_salt': 'bob', 'token_ids': [7, 8]}`:      "json.dump",
@@ -105,5 +106,17 @@ func TestParsePromptSpellsIntegerTagsAsThePluginDoes(t *testing.T) {
 		if got, err := ParsePrompt(text); err != nil || got.Tags["user"] != want {
 			t.Errorf("%s: got tags %q, %v; want the value %q", text, got.Tags, err, want)
 		}
+	}
+}
+
+func TestParsePromptReadsARenderedCompletion(t *testing.T) {
+	const request = `{"request_id": "cmpl-1", "token_ids": [1, 2], "features": null, "cache_salt": "alice"}`
+	want, _ := ParsePrompt(request)
+	got, err := ParsePrompt("[" + request + "]\n")
+	if err != nil || len(got.Tokens) != 2 || !reflect.DeepEqual(got, want) {
+		t.Errorf("got %+v and the error %v, want %+v", got, err, want)
+	}
+	if got, err := ParsePrompt("[" + request + "," + request + "]"); err == nil {
+		t.Errorf("got %+v for two requests, want an error", got)
 	}
 }

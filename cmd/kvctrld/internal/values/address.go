@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"net/url"
 	"strings"
+	"unicode"
 
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
@@ -42,7 +43,8 @@ func ParseRESTURL(text string) (string, error) {
 func isBaseURL(u *url.URL) bool {
 	isHTTP := u.Scheme == "http" || u.Scheme == "https"
 	hasExtras := u.RawQuery != "" || u.Fragment != "" || u.User != nil
-	if !isHTTP || u.Host == "" || hasExtras {
+	hasInvisible := strings.ContainsFunc(u.Host+u.Path, func(r rune) bool { return !unicode.IsPrint(r) })
+	if !isHTTP || u.Host == "" || hasExtras || hasInvisible {
 		return false
 	}
 	return u.Port() == "" || isPort(u.Port())
@@ -59,10 +61,13 @@ func ParseListenHost(text string) (string, error) {
 // ParseHost parses a host name or an IP address without a scheme or port. It removes the brackets of an IPv6 address.
 func ParseHost(text string) (string, error) {
 	host := strings.TrimSuffix(strings.TrimPrefix(text, "["), "]")
+	if !isVisibleASCII(text) {
+		return "", fmt.Errorf("%+q, want a host name or IP address, without spaces or special characters", text)
+	}
 	if _, err := netip.ParseAddr(host); err == nil {
 		return host, nil
 	}
-	if !strings.ContainsAny(text, ":/[]@ \t,") {
+	if !strings.ContainsAny(text, ":/[]@,") {
 		return text, nil
 	}
 	suggestion := "10.0.0.1"
@@ -96,10 +101,16 @@ func ParseHeartbeatHost(text string) (string, error) {
 
 // ParseHostPort returns text unchanged if it has the form host:port, and an error otherwise.
 func ParseHostPort(text string) (string, error) {
-	if _, port, err := net.SplitHostPort(text); err != nil || !isPort(port) || strings.ContainsAny(text, "/@ ") {
-		return "", fmt.Errorf("%q, want host:port, such as 10.0.0.1:9400 or [fd00::1]:9400", text)
+	_, port, err := net.SplitHostPort(text)
+	if err != nil || !isPort(port) || strings.ContainsAny(text, "/@") || !isVisibleASCII(text) {
+		return "", fmt.Errorf("%+q, want host:port, such as 10.0.0.1:9400 or [fd00::1]:9400", text)
 	}
 	return text, nil
+}
+
+// isVisibleASCII rejects what a name picks up when it is copied from a web page, such as a zero-width space.
+func isVisibleASCII(text string) bool {
+	return !strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' })
 }
 
 // isPort reports whether text is a TCP port number or a service name such as "http". Port 0 is valid.

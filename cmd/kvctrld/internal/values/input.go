@@ -1,6 +1,7 @@
 package values
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -34,7 +35,7 @@ func ReadInput(arg string, stdin io.Reader, maxBytes int64) (string, error) {
 		return "", err
 	case int64(len(content)) > maxBytes:
 		return "", fmt.Errorf("the input has more than %d bytes", maxBytes)
-	case !utf8.Valid(content):
+	case !utf8.Valid(content) || bytes.IndexByte(content, 0) >= 0: // UTF-16 without a mark can be valid UTF-8.
 		return "", errors.New("not UTF-8: save it with that encoding")
 	}
 	return string(content), nil

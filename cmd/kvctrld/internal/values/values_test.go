@@ -1,9 +1,11 @@
 package values
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -54,6 +56,35 @@ func TestParseList_KeepsTheSpacesInAnExistingPath(t *testing.T) {
 	} {
 		if got := ParseList(text); !slices.Equal(got, want) {
 			t.Errorf("ParseList(%q) = %q, want %q", text, got, want)
+		}
+	}
+}
+
+func TestReadInput_RejectsUTF16WithoutAMark(t *testing.T) {
+	for _, text := range []string{"a\x00b\x00", "\x00a\x00b", "UTF-8, and then\r\na\x00b\x00"} {
+		if got, err := ReadInput("-", strings.NewReader(text), 100); err == nil {
+			t.Errorf("%q: got %q, want an error", text, got)
+		}
+	}
+	if got, err := ReadInput("-", strings.NewReader("\xff\xfea\x00b\x00"), 100); got != "ab" {
+		t.Errorf("got %q and the error %v for UTF-16 with a mark, want ab", got, err)
+	}
+}
+
+func TestAddresses_RejectInvisibleCharacters(t *testing.T) {
+	for _, tt := range []struct {
+		parse  func(string) (string, error)
+		format string
+	}{
+		{ParseHost, "kv_1.example.com.%s"}, {ParseListenHost, "%s10.0.0.1"}, {ParseHost, "fe80::1%%eth0%s"},
+		{ParseHeartbeatHost, "kvctrl%s"}, {ParseHeartbeatHost, "tcp://kvctrl%s:9003"}, {ParseHostPort, "kvctrl%s:9400"},
+		{ParseRESTURL, "https://bücher%s.example"}, {ParseRESTURL, "https://proxy/%skvctrl"},
+	} {
+		for _, extra := range []string{"", "\u200b", "\u00a0", "\u00ad", "\u2060", "\ufeff"} {
+			text := fmt.Sprintf(tt.format, extra)
+			if got, err := tt.parse(text); (err == nil) != (extra == "") {
+				t.Errorf("%q: got %q and the error %v", text, got, err)
+			}
 		}
 	}
 }
