@@ -43,7 +43,7 @@ func TestPage_Engines(t *testing.T) {
 		"--pull", all[1].PullAddr()+","+all[2].PullAddr(), "--reply", all[1].ReplyAddr()+","+all[2].ReplyAddr())
 
 	p := b.Open(all[0].URL("/"), 1440, 900)
-	awaitText(p, ".tiles", "In-process workers 8 no problems")
+	awaitText(p, ".tiles", "In-process engines 4 8 workers, no problems")
 	// A busy machine has slow disks.
 	p.Expect(`/All is well|No problem/.test(text(".attention")) === !$(".pill")`, "true")
 	visit(p, "engines")
@@ -85,6 +85,9 @@ func TestPage_Engines(t *testing.T) {
 	awaitText(p, ".connection", "which stopped responding")
 	p.Expect(`location.hash`, "#/cluster")
 	awaitRow(p, "voter unreachable")
+	chooseAction(p, "unreachable", "Remove from cluster")
+	p.Expect(`text("dialog").includes("Transfer")`, "false")
+	p.Press("Escape")
 	awaitText(p, ".problems", "is unreachable")
 	visit(p, "")
 	awaitText(p, ".charts-note", "cover 2 of 3 replicas")
@@ -291,6 +294,7 @@ func TestPage_OutdatedPlugins(t *testing.T) {
 	awaitRow(p, "^mixed .* none outdated, yes")
 	awaitRow(p, "^newer .* none yes")
 	awaitRow(p, "^unmodified .* none no")
+	p.Expect(`texts("tbody td .badge.bad").includes("no")`, "true")
 	checkLayout(p)
 	p.Fill("[type=search]", "outdated")
 	p.Await(`texts("tbody td:first-child a").includes("mixed") && !text("tbody").includes("unmodified")`)
@@ -312,6 +316,7 @@ func TestPage_ReadsFromPeers(t *testing.T) {
 	p := b.Open(r.URL("/"), 1440, 900)
 	awaitText(p, ".tiles", "Cached chunks 1")
 	p.Expect(`text(".view").includes("Peer hit rate")`, "false")
+	awaitText(p, ".tiles", "Lookups, last hour 0 0 by routers, 0 by engines")
 
 	Eventually(t, browser.AwaitTimeout, "the page shows the engines' lookups", func() error {
 		for _, tokens := range [][]int64{prompt(0), prompt(1000)} {
@@ -323,6 +328,7 @@ func TestPage_ReadsFromPeers(t *testing.T) {
 	})
 	awaitText(p, ".tiles", "Predicted hit rate – no lookups by routers")
 	awaitText(p, ".charts", "Lookups by engines")
+	p.Await(`/0 by routers, [1-9]\S* by engines/.test(text(".tiles"))`)
 	checkLayout(p)
 	checkAccessibility(t, p)
 }

@@ -13,10 +13,12 @@ import (
 	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
 
-// startWithToken starts a replica that accepts the API token "view", which has the role read.
+// startWithToken starts a replica that accepts the API token "view", which has the role read, and "route", which has
+// the role query.
 func startWithToken(t *testing.T) *Replica {
 	file := filepath.Join(t.TempDir(), "tokens.yaml")
 	tokens := fmt.Appendf(nil, "tokens:\n- {name: viewer, role: read, sha256: %x}\n", sha256.Sum256([]byte("view")))
+	tokens = fmt.Appendf(tokens, "- {name: router, role: query, sha256: %x}\n", sha256.Sum256([]byte("route")))
 	if err := os.WriteFile(file, tokens, 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -260,6 +260,8 @@ func TestPage_Tokens(t *testing.T) {
 	signIn(p, "wrong")
 	awaitText(p, "[role=alert]", "Invalid API token.")
 	checkAccessibility(t, p)
+	signIn(p, "route")
+	awaitText(p, ".sign-in [role=alert]", "requires the role read")
 	signIn(p, "view")
 	p.Await(`$("tbody tr")`)
 	checkAccessibility(t, p)

@@ -7,6 +7,16 @@ import {compareText} from "../lib/rows.js";
 const ttls = [["0", "none (until unpinned)"], ["600", "10 minutes"], ["3600", "1 hour"], ["86400", "1 day"]];
 const everywhere = "all"; // the choice of all locations
 
+const healthCodes = {
+  0: "healthy",
+  "-1001": "responded with an error (see the engine's log)",
+  "-1002": "sent an unexpected response",
+  "-1003": "sent a response that cannot be decoded",
+  "-1004": "did not respond in time",
+  "-1005": "could not be reached",
+  "-1006": "is busy with an earlier command",
+};
+
 // tokenResult returns the properties with which an action reports the tokens that it has affected.
 const tokenResult = pastTense => ({
   didNothing: body => body.num_tokens === 0,
@@ -27,7 +37,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
     request: () => ({path: "/health", body: {instance_id: id}}),
     hasFailed: body => Object.values(body.error_codes).some(Boolean),
     result: body => list(Object.entries(body.error_codes)
-      .map(([worker, code]) => `worker ${worker}: ${code ? "error " + code : "healthy"}`)),
+      .map(([worker, code]) => `worker ${worker}: ${healthCodes[code] ?? "error " + code}`)),
   };
   const clear = {
     name: "Clear CPU cache", confirm: "Clear", danger: true,
@@ -103,6 +113,11 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     // The response's warnings say why the source has kept chunks.
     result: body => tokenResult(body.remaining_chunks ? "Copied" : pastTense).result(body),
   });
+  const noTransfer = {
+    name: "Copy or move", confirm: "Move", unavailable: true,
+    describe: () => `No other engine can receive this prompt. It needs ${plural(ranksOf(source), "worker")}, like `
+      + source + (hasScope ? ", and the same support for tenants, tags and adapters." : "."),
+  };
   // A lookup names one location of each engine, but the prompt may be in its other one too.
   const locations = [location, ...[cpuLocation, diskLocation]
     .filter(other => other !== location && chunksByLocation(byId.get(source)?.workers ?? []).has(other))];
@@ -145,13 +160,13 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
   const lossy = "Compression is lossy, so this prompt can get different answers";
   return [
     ...hasPlugin(byId.get(source)) ? [expiringPin, unpin] : [permanentPin],
-    ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [],
+    ...targets.length ? [transfer("Copy", "Copied", true), transfer("Move", "Moved", false)] : [noTransfer],
     {
       ...inPlace("Compress", "Compressed", chunks => `${lossy} afterwards. `
         + (isUnmodified(source) ? "Without the plugin kvctrl-lmcache, it destroys the values of an FP8 cache. " : "")
         + `Compresses ${chunks} with CacheGen. Until you decompress them, a request with this prefix `
-        + (isUnmodified(source) ? `crashes ${source}.` : "is a cache miss."), cachegen),
-      danger: isUnmodified(source),
+        + (isUnmodified(source) ? `crashes ${source}.` : "is a cache miss. Its pin ends."), cachegen),
+      danger: true,
     },
     inPlace("Decompress", "Decompressed", chunks => `${lossy} than before. Decompresses ${chunks}.`, cachegen),
     ...hasPlugin(byId.get(source)) ? [clear] : [],

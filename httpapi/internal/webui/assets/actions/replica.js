@@ -21,5 +21,5 @@ export function replicaActions(status, id) {
     request: () => ({path: "/admin/leave", body: {node_id: id}}),
     result: () => `Removed ${name} from the cluster.`,
   };
-  return [transfer, remove];
+  return status.nodes.find(n => n.node_id === id)?.reachable === false ? [remove] : [transfer, remove];
 }

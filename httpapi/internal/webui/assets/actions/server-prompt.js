@@ -67,10 +67,16 @@ export function serverPromptActions(tokenIds, holder, serverIds) {
     describe: ({tier, force}) => `Deletes ${chunks} from ${tier === "all" ? "L1 and L2" : tier.toUpperCase()} `
       + `on ${id}, ${force ? "including" : "except"} chunks that are pinned or in use. `
       + "Prompts that need the deleted chunks are recomputed.",
-    request: ({tier, force}) => ({path: "/cache/delete", body: {...prompt, instance_id: id, tier, force}}),
+    request: ({tier, force}) => ({
+      path: "/cache/delete", body: {...prompt, instance_id: id, tier, force, optional_tags: []}, // only these tags
+    }),
     didNothing: body => !body.affected,
     result: body => `Deleted ${plural(body.affected, "key")}.`
       + (body.skipped ? ` Skipped ${plural(body.skipped, "key")} (pinned or in use).` : ""),
   };
-  return [pin, unpin, ...targets.length ? [move] : [], prefetch, remove];
+  const noMove = {
+    name: move.name, confirm: move.confirm, unavailable: true,
+    describe: () => "No other server can receive this prompt. It must be registered, and not be draining.",
+  };
+  return [pin, unpin, targets.length ? move : noMove, prefetch, remove];
 }

@@ -2,6 +2,7 @@
 //   name              its entry in the menu
 //   confirm           the label of the confirm button
 //   danger            true if the action destroys something
+//   unavailable       true if it cannot run; describe then says why
 //   fields            its inputs: {name, label} with options ([value, text] pairs), or with attributes of an input
 //   describe(values)  returns the description of its effect
 //   request(values)   returns the request to send, {path, method, body}, or a list of requests, each with a label
@@ -13,10 +14,13 @@ import {useLayoutEffect, useRef, useState} from "preact/hooks";
 import {el} from "../lib/dom.js";
 import {closeDialog, openDialog, startRun} from "../lib/runs.js";
 import {runOutcome} from "./outcome.js";
+import {facts} from "./widgets.js";
 
-// actionsButton is the button at the end of a table row. getActions is called when it is clicked.
-export const actionsButton = (subject, getActions) => el("button.more",
-  {type: "button", "aria-label": `Actions for ${subject}`, onClick: () => openDialog(subject, getActions())}, "…");
+// actionsButton is the button at the end of a table row. getActions is called when it is clicked. details are
+// [name, value] pairs that identify the subject.
+export const actionsButton = (subject, getActions, details) => el("button.more", {
+  type: "button", "aria-label": `Actions for ${subject}`, onClick: () => openDialog(subject, getActions(), details),
+}, "…");
 
 // actionBar shows the state of a detail page's subject, and a button for each of its actions.
 export const actionBar = (subject, actions, badges, extra) => el("div.action-bar", el("span.badges", badges), extra,
@@ -46,7 +50,7 @@ function ignoreRepeatedClick(event) {
 
 // Repeated input must neither confirm an action nor dismiss its outcome. The focus therefore starts on the heading,
 // and stays on the confirm button afterwards. The outcome appears below the buttons, so that they do not move.
-export function Dialog({title, actions, run}) {
+export function Dialog({title, details, actions, run}) {
   const dialog = useRef(), heading = useRef(), confirmButton = useRef();
   const [action, setAction] = useState(run?.action ?? actions[0]);
   const [values, setValues] = useState(run?.values ?? initialValues(action));
@@ -62,13 +66,14 @@ export function Dialog({title, actions, run}) {
   const onSubmit = event => {
     event.preventDefault();
     confirmButton.current.focus();
-    startRun(action, values);
+    if (!action.unavailable) startRun(action, values);
   };
 
   const menu = {name: "action", label: "Action", options: actions.map((a, i) => [i, a.name])};
   return el("dialog", {ref: dialog, "aria-labelledby": "dialog-title", onClose: closeDialog},
     el("form", {onSubmit, onClickCapture: ignoreRepeatedClick},
       el("h2", {ref: heading, id: "dialog-title", tabindex: -1}, title),
+      details && facts(...details),
       el("fieldset", {disabled: Boolean(run)},
         actions.length > 1 && input(menu, actions.indexOf(action), choose),
         (action.fields ?? []).map(field =>
@@ -77,6 +82,6 @@ export function Dialog({title, actions, run}) {
       el("div.buttons",
         el("button", {type: "button", onClick: () => dialog.current.close()}, run ? "Close" : "Cancel"),
         el("button", {ref: confirmButton, type: "submit", class: action.danger ? "danger" : "primary",
-          "aria-disabled": Boolean(run)}, action.confirm)),
+          "aria-disabled": Boolean(run || action.unavailable)}, action.confirm)),
       runOutcome(run)));
 }

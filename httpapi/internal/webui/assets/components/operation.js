@@ -89,10 +89,11 @@ function errorText(operation) {
 function workerResults(operation, shownError) {
   const groups = new Map();
   for (const w of operation.workers) {
-    const result = words(w.status) + (w.num_tokens ? ", " + amount(w.num_tokens, operation) : "")
+    const status = w.status === "done" && statusOf(operation) === "did_nothing" ? "did_nothing" : w.status;
+    const result = words(status) + (w.num_tokens ? ", " + amount(w.num_tokens, operation) : "")
       + (w.error && !shownError.includes(w.error) ? ": " + w.error : "");
     const key = w.instance_id + "\n" + result;
-    if (!groups.has(key)) groups.set(key, {instance: w.instance_id, result, tone: toneOf(w.status), ids: []});
+    if (!groups.has(key)) groups.set(key, {instance: w.instance_id, result, tone: toneOf(status), ids: []});
     groups.get(key).ids.push(w.worker_id);
   }
   const label = ({instance, ids}) => unitOf(operation) === "token"

@@ -4,6 +4,7 @@ import {el} from "../lib/dom.js";
 import {errorOf, statusOf, toneOf} from "../lib/operations.js";
 import {dismiss} from "../lib/runs.js";
 import {operationBadge, operationResults, warningLines} from "./operation.js";
+import {facts} from "./widgets.js";
 
 function stepOutcome({label, outcome, message, warnings, operation}) {
   const prefix = label ? label + ": " : "";
@@ -32,4 +33,5 @@ export const backgroundRuns = runs => runs.length > 0 && el("aside.background-ru
   runs.map(run => el("div.card", {key: run},
     el("div.card-head", el("h2", `${run.title}: ${run.action.name}`),
       el("button", {type: "button", onClick: event => event.detail < 2 && dismiss(run)}, "Dismiss")),
+    run.details && facts(...run.details),
     el("div.card-body", runOutcome(run)))));

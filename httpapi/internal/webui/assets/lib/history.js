@@ -28,14 +28,14 @@ export const series = name => samples?.[name] ?? [];
 
 // hitRate divides one series by another. bySample returns the rate of each sample, and recent that of the last five
 // minutes. A rate is null if there were no lookups.
-function hitRate(hits, total) {
+function hitRate(hits, all) {
   const ratio = (part, whole) => whole ? Math.min(part / whole, 1) : null;
   return {
-    bySample: () => series(total).map((whole, i) => ratio(series(hits)[i], whole)),
+    bySample: () => series(all).map((whole, i) => ratio(series(hits)[i], whole)),
     recent() {
       const times = series("time_ms"), since = times.at(-1) - 300_000;
       const sum = name => series(name).reduce((sum, value, i) => times[i] > since ? sum + value : sum, 0);
-      return ratio(sum(hits), sum(total));
+      return ratio(sum(hits), sum(all));
     },
   };
 }
@@ -45,3 +45,10 @@ export const peerHitRate = hitRate("p2p_hits_per_second", "p2p_lookups_per_secon
 
 // hasPeerLookups reports whether an engine has asked for a peer in the last hour.
 export const hasPeerLookups = () => series("p2p_lookups_per_second").some(Boolean);
+
+// total returns the sum of a rate over the last hour. Each sample covers the time since the previous one.
+export function total(name) {
+  const times = series("time_ms");
+  const counts = series(name).map((perSecond, i) => i ? perSecond * (times[i] - times[i - 1]) / 1000 : 0);
+  return Math.round(counts.reduce((sum, count) => sum + count, 0));
+}

@@ -35,3 +35,10 @@ export async function tokenize(text, file, addSpecialTokens) {
   if (!tokens.length) throw new Error("Enter the text of a prompt.");
   return tokens;
 }
+
+// abbreviate returns the items of a long list around an ellipsis. Prompts often share their beginning.
+const abbreviate = (items, kept) =>
+  items.length > 2 * kept + 1 ? [...items.slice(0, kept), "…", ...items.slice(-kept)] : items;
+
+export const abbreviateIds = ids => abbreviate(ids, 3).join(", ");
+export const abbreviateText = text => abbreviate([...text.replace(/\s+/g, " ")], 60).join("");

@@ -1,6 +1,7 @@
 // Runs the actions that the user has confirmed. A run outlives its dialog, so that its outcome is never lost.
 //
-// A run has a title, an action with the values of its fields, and a step for each request of the action. A step has:
+// A run has its dialog's title and details, an action with the values of its fields, and a step for each request of the
+// action. A step has:
 //   label      its name, if the action has several steps
 //   outcome    null until the request has ended, and then "done", "did_nothing" or "failed"
 //   message    describes the outcome
@@ -19,7 +20,7 @@ const isInDialog = run => state.dialog?.run === run;
 const isShown = run => isInDialog(run) || state.backgroundRuns.includes(run);
 const isPending = ({outcome, operation}) => !outcome || Boolean(operation && !operation.finished_us);
 
-export const openDialog = (title, actions) => update({dialog: {title, actions}});
+export const openDialog = (title, actions, details) => update({dialog: {title, actions, details}});
 
 // closeDialog keeps the dialog's run on the screen if it has not ended.
 export function closeDialog() {
@@ -33,7 +34,8 @@ export const dismiss = run => update({backgroundRuns: state.backgroundRuns.filte
 export async function startRun(action, values) {
   if (state.dialog.run) return;
   const requests = [action.request(values)].flat();
-  const run = {title: state.dialog.title, action, values, steps: requests.map(({label}) => ({label, outcome: null}))};
+  const {title, details} = state.dialog;
+  const run = {title, details, action, values, steps: requests.map(({label}) => ({label, outcome: null}))};
   update({dialog: {...state.dialog, run}});
   await Promise.all(run.steps.map((step, i) => runStep(run, step, requests[i])));
   invalidate();

@@ -1,5 +1,7 @@
 // Turns the input of the lookup form into the request fields for a prompt's tenant, tags and LoRA adapter.
 
+import {tagList} from "./format.js";
+
 function splitPair(text, what, form) {
   const at = text.indexOf("=");
   if (at < 1) throw new Error(`“${text.slice(0, 40)}” is not ${what}. Enter ${form}.`);
@@ -17,3 +19,10 @@ export function parseScope({tenant, tags, adapter}) {
   }
   return scope;
 }
+
+// scopeFacts describes those fields as [name, value] pairs. The quotes show stray spaces.
+export const scopeFacts = ({cache_salt: tenant, tags, lora_name: adapter, lora_path: path}) => [
+  ["Tenant", tenant ? `“${tenant}”` : "none"],
+  ["LoRA adapter", adapter && `${adapter}=${path}`],
+  ["Tags", tagList(tags)],
+];

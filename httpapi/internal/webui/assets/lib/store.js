@@ -1,6 +1,7 @@
 // Holds everything that the UI shows, and keeps it fresh. It polls the cluster's status and the current view's data.
 
 import {ApiError, NoResponseError, ProxyError, request, sleep, token} from "./api.js";
+import {sentence} from "./format.js";
 import {indexProblems} from "./problems.js";
 import {failOver, responds} from "./replicas.js";
 import {route} from "./route.js";
@@ -19,7 +20,7 @@ export const state = {
   connectionError: null, // why the last request for the status failed
   needsLogin: false,     // whether that was because a proxy wants the user to log in
   signIn: null,          // {error} while the UI asks for an API token
-  dialog: null,          // {title, actions, run} while the action dialog is open; see runs.js
+  dialog: null,          // {title, details, actions, run} while the action dialog is open; see runs.js
   backgroundRuns: [],    // the runs whose dialog was closed before they ended
 };
 
@@ -75,8 +76,8 @@ async function reportFailure(error, requestedAt) {
   const needsLogin = error instanceof ProxyError;
   failingSince = needsLogin ? null : failingSince ?? requestedAt;
   update({connectionError: describe(error), needsLogin, signIn: null});
-  const showsRun = state.dialog?.run || state.backgroundRuns.length; // Another page would lose its outcome.
-  if (needsLogin || showsRun || !state.status) return;
+  const wouldLoseWork = state.dialog?.run || state.backgroundRuns.length || currentView().hasInput?.();
+  if (needsLogin || wouldLoseWork || !state.status) return;
   if (performance.now() - failingSince >= failOverAfterMs) await failOver(state.status);
 }
 
@@ -88,9 +89,10 @@ async function refreshStatus() {
   const {response, error} = await pending;
   if (isOvertaken()) return;
   statusRequestedAt = requestedAt;
-  if (error?.status === 401) {
+  if (error?.status === 401 || error?.status === 403) {
     if (token.get() !== sentToken) return;
     token.set(null);
+    if (error.status === 403) return update({signIn: {error: sentence(error.message) + "."}});
     return update({signIn: {error: sentToken ? "Invalid API token." : state.signIn?.error}});
   }
   if (error) return reportFailure(error, requestedAt);

@@ -26,7 +26,7 @@ const pluginText = ({workers}) => [...new Set(workers.map(describePlugin))].sort
 
 function pluginCell(engine) {
   const text = pluginText(engine);
-  return engine.workers.some(worker => worker.plugin_outdated) ? badge("bad", text) : text;
+  return engine.workers.some(worker => !worker.plugin || worker.plugin_outdated) ? badge("bad", text) : text;
 }
 
 const hostsOf = engine => [...new Set(engine.workers.map(worker => worker.ip))].join(", ");

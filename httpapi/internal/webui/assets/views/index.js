@@ -3,6 +3,7 @@
 //   load(route)  gets its data, at every refresh. Only data that comes from here is kept fresh
 //   loadParams   the URL parameters on which load depends
 //   render       its component, with the properties data, status and problemsOf
+//   hasInput()   reports whether it holds input that is not in the URL, which another replica's page would lack
 //   detail       the view of one item, whose ID is in the URL
 
 import {emptyState, link} from "../components/widgets.js";

@@ -10,9 +10,10 @@ import {get, query} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
 import {tierName} from "../lib/engines.js";
 import {clock, number, plural, tagList} from "../lib/format.js";
-import {parseTokenIds, tokenize} from "../lib/prompt.js";
+import {abbreviateIds, abbreviateText, parseTokenIds, tokenize} from "../lib/prompt.js";
+import {setParams} from "../lib/route.js";
 import {compareText} from "../lib/rows.js";
-import {parseScope} from "../lib/scope.js";
+import {parseScope, scopeFacts} from "../lib/scope.js";
 
 const sortedIds = instances => instances.map(instance => instance.instance_id).sort(compareText);
 
@@ -24,6 +25,7 @@ async function diagnoseOnServers(ids) {
     name: h.instance_id || "shared " + h.backend, view: h.instance_id && "servers", tokens: h.tokens,
     detail: joined([`model ${h.model_name}`, plural(h.world_size, "rank"), h.cache_salt && `tenant ${h.cache_salt}`,
       tagList(h.tags)], ", ").join(""),
+    scope: [["Model", h.model_name], ...scopeFacts(h)],
     actions: () => serverPromptActions(ids, h, targets),
   }))};
 }
@@ -34,13 +36,17 @@ async function diagnoseOnEngines(ids, scope) {
   return {reasons, holders: profiles.flatMap(profile => profile.instances).map(h => ({
     name: h.instance_id, view: "engines", tokens: h.tokens, detail: tierName(h.location),
     warning: h.compressed ? "compressed" : h.suspect ? "unresponsive" : h.lossy && "events lost",
+    scope: scopeFacts(scope),
     actions: () => enginePromptActions(ids, h, instances, scope),
   }))};
 }
 
 const diagnose = plane === "engines" ? diagnoseOnEngines : diagnoseOnServers;
 
-const find = async (ids, scope) => ({...await diagnose(ids, scope), ids, scope, time: Date.now()});
+// find looks up a prompt, which has its ids, its scope, and the text that they came from, if any.
+const find = async prompt => ({...await diagnose(prompt.ids, prompt.scope), prompt, time: Date.now()});
+
+const promptFacts = ({ids, text}) => [["Text", text && abbreviateText(text)], ["Token IDs", abbreviateIds(ids)]];
 
 // withKeys gives each holder a key that stays the same when others come and go.
 function withKeys(holders) {
@@ -51,7 +57,7 @@ function withKeys(holders) {
   });
 }
 
-const results = ({ids: {length}, holders, reasons, time}) => [
+const results = ({prompt, prompt: {ids: {length}}, holders, reasons, time}) => [
   el(Table, {
     label: "Locations", noun: "location", defaultSort: "-tokens", rows: withKeys(holders), keyOf: h => h.key,
     textOf: h => `${h.name} ${h.detail}`,
@@ -62,7 +68,8 @@ const results = ({ids: {length}, holders, reasons, time}) => [
       {id: "tokens", label: "Cached tokens", descending: true, value: h => h.tokens,
         cell: h => meter(h.tokens / length, `${number(h.tokens)} of ${number(length)}`)},
     ],
-    actions: h => actionsButton(`Prompt of ${plural(length, "token")} on ${h.name}`, h.actions),
+    actions: h => actionsButton(`Prompt of ${plural(length, "token")} on ${h.name}`, h.actions,
+      [...promptFacts(prompt), ...h.scope]),
     empty: emptyState("Cache miss", "No prefix of this prompt is cached."),
   }),
   reasons.length > 0 && card("Diagnosis", el("span.dim", clock(time)), el("ul.problems", reasons.map(reason =>
@@ -70,29 +77,33 @@ const results = ({ids: {length}, holders, reasons, time}) => [
 ];
 
 // The form and its result outlive the view, so that the back button returns to them. A prompt is not put in the URL,
-// because it may be confidential.
-let saved = {text: "", asText: false, file: null, hasSpecialTokens: false, tenant: "", tags: "", adapter: ""};
+// because it may be confidential. An edit replaces the whole object, so a result always belongs to the form beside it.
+let saved = {form: {text: "", asText: false, file: null, hasSpecialTokens: false, tenant: "", tags: "", adapter: ""}};
+
+async function parseForm(form) {
+  const scope = parseScope(form);
+  if (!form.asText) return {ids: parseTokenIds(form.text), scope};
+  return {ids: await tokenize(form.text, form.file, !form.hasSpecialTokens), scope, text: form.text};
+}
 
 function Lookup() {
   const [, redraw] = useState();
-  const set = changes => redraw(saved = {...saved, ...changes});
-  const {text, asText, file, hasSpecialTokens, busy, error, result} = saved;
+  const set = changes => redraw(saved = {form: {...saved.form, ...changes}});
+  const {form: {text, asText, file, hasSpecialTokens}, busy, error, result} = saved;
 
   const onSubmit = async event => {
     event.preventDefault();
     if (saved.busy) return;
-    set({busy: true, error: null});
-    try {
-      const scope = parseScope(saved);
-      const ids = saved.asText ? await tokenize(saved.text, saved.file, !saved.hasSpecialTokens)
-        : parseTokenIds(saved.text);
-      set({result: await find(ids, scope), busy: false});
-    } catch (failure) {
-      set({error: failure.message, result: null, busy: false});
-    }
+    const {form} = saved;
+    redraw(saved = {form, result: saved.result, busy: true});
+    setParams({q: "", page: ""}, {replace: true});
+    const outcome = await parseForm(form).then(find).then(result => ({result}), ({message}) => ({error: message}));
+    if (saved.form === form) redraw(saved = {form, ...outcome});
   };
-  const scopeField = (label, name, tag, properties) => el("label.field", label, el(tag,
-    {...properties, name, spellcheck: false, value: saved[name], onInput: event => set({[name]: event.target.value})}));
+  const scopeField = (label, name, tag, properties) => el("label.field", label, el(tag, {
+    ...properties, name, spellcheck: false, value: saved.form[name],
+    onInput: event => set({[name]: event.target.value}),
+  }));
   const format = (label, value) => el("label.check",
     el("input", {type: "radio", name: "format", checked: asText === value, onChange: () => set({asText: value})}),
     label);
@@ -126,8 +137,10 @@ function Lookup() {
 async function repeatLookup() {
   const {result} = saved;
   if (!result) return;
-  const newer = await find(result.ids, result.scope);
+  const newer = await find(result.prompt);
   if (saved.result === result) saved = {...saved, result: newer};
 }
 
-export const lookup = {title: "Prompt lookup", icon: "lookup", load: repeatLookup, render: Lookup};
+export const lookup = {
+  title: "Prompt lookup", icon: "lookup", load: repeatLookup, render: Lookup, hasInput: () => saved.form.text !== "",
+};

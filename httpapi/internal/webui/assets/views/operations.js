@@ -14,7 +14,7 @@ import {now} from "../lib/store.js";
 
 const engineKinds = ["clear", "compress", "decompress", "move", "pin", "unpin"];
 const allKinds = [...engineKinds, "delete", "drain", "evict", "prefetch", "purge", "warm"].sort();
-const statuses = ["pending", "running", "done", "partial", "failed", "timed_out", "interrupted"];
+const statuses = ["pending", "running", "done", "did_nothing", "partial", "failed", "timed_out", "interrupted"];
 
 const secondsOf = op => Math.max((op.finished_us ? op.finished_us / 1e6 : now()) - op.created_us / 1e6, 0);
 const durationOf = op => secondsOf(op) < 10 ? latency(secondsOf(op) * 1000) : duration(secondsOf(op));
@@ -51,13 +51,14 @@ const operation = {
 export const operations = {
   title: "Operations", icon: "operations", detail: operation, loadParams: ["kind", "status", "load"],
   async load() {
-    const {kind, status} = route.params;
+    const {kind} = route.params;
+    const status = route.params.status === "did_nothing" ? null : route.params.status; // The API has no such status.
     const list = await getPages("/events", "events",
       {kind, status, evictions: kind ? null : "summary", limit: 500, maxPages: pagesToLoad(route)});
     return {...list, items: await withProgress(list.items)};
   },
   render: ({status, data}) => [
-    data.evictions && el("p.card.evictions",
+    data.evictions && route.params.status !== "did_nothing" && el("p.card.evictions",
       evictionSummary(data.evictions, {status: route.params.status, instance: route.params.instance})),
     el(Table, {
       label: "Operations", noun: "operation", columns, rows: data.items, partial: data, defaultSort: "-started",
@@ -66,7 +67,8 @@ export const operations = {
       filters: [
         {param: "kind", label: "Kind", all: "Any kind",
           options: (status.ports.mp_servers ? allKinds : engineKinds).map(kind => [kind])},
-        {param: "status", label: "Status", all: "Any status", options: statuses.map(name => [name, words(name)])},
+        {param: "status", label: "Status", all: "Any status", options: statuses.map(name => [name, words(name)]),
+          test: (op, wanted) => (statusOf(op) === "did_nothing") === (wanted === "did_nothing")},
         ...route.params.instance ? [instanceFilter] : [],
       ],
       empty: emptyState(`No ${data.evictions ? "other " : ""}operations in the last day`,

@@ -10,8 +10,8 @@ import {problemList} from "../components/problems.js";
 import {banner, bar, card, link, relativeTime, tiles, usageTile} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
-import {isKnown, list, number, plural, rate, unknown, words} from "../lib/format.js";
-import {fetchHistory, hasPeerLookups, peerHitRate, predictedHitRate} from "../lib/history.js";
+import {compact, isKnown, list, number, plural, rate, unknown, words} from "../lib/format.js";
+import {fetchHistory, hasPeerLookups, peerHitRate, predictedHitRate, total} from "../lib/history.js";
 import {kindOf, withProgress} from "../lib/operations.js";
 import {countAffected, isUrgent} from "../lib/problems.js";
 import {describeOutage, otherPlane, replicaName} from "../lib/replicas.js";
@@ -60,7 +60,13 @@ function clusterTile(status) {
   };
 }
 
-function engineTiles(status) {
+function lookupsTile() {
+  const byRouters = total("lookups_per_second"), byEngines = total("p2p_lookups_per_second");
+  return {label: "Lookups, last hour", value: compact(byRouters + byEngines),
+    detail: `${compact(byRouters)} by routers, ${compact(byEngines)} by engines`};
+}
+
+function engineTiles(status, engines) {
   const predicted = predictedHitRate.recent(), onPeers = peerHitRate.recent();
   const problems = status.problems.filter(p => p.urgent && (p.kind === "engine" || p.kind === "worker")).length;
   const fine = status.workers ? "no problems"
@@ -70,8 +76,10 @@ function engineTiles(status) {
       detail: isKnown(predicted) ? "last 5 min" : "no lookups by routers"},
     hasPeerLookups() && {label: "Peer hit rate", value: rate(onPeers),
       detail: isKnown(onPeers) ? "last 5 min" : "no lookups by engines"},
-    {label: "In-process workers", value: number(status.workers), target: ["engines"],
-      detail: problems ? el("span.text-bad", plural(problems, "problem")) : fine},
+    lookupsTile(),
+    {label: "In-process engines", value: number(engines), target: ["engines"],
+      detail: joined([status.workers > 0 && plural(status.workers, "worker"),
+        problems ? el("span.text-bad", plural(problems, "problem")) : fine], ", ")},
     {label: "Cached chunks", value: number(status.keys), detail: "counted per worker", target: ["engines"]},
   ];
 }
@@ -137,20 +145,21 @@ function otherPlaneBanner(status) {
 export const overview = {
   title: "Overview", icon: "overview",
   async load() {
-    const [{events, evictions}, totals] = await Promise.all([
+    const [{events, evictions}, totals, keyStats] = await Promise.all([
       get("/events", {limit: maxOperations, evictions: "summary"}),
       plane !== "engines" && get("/fleet/totals"),
+      plane === "engines" && get("/controller/key-stats"),
       fetchHistory(),
     ]);
-    return {events: await withProgress(events), evictions, totals};
+    return {events: await withProgress(events), evictions, totals, engines: keyStats.total_instance_count};
   },
-  render: ({status, data: {events, evictions, totals}}) => [
+  render: ({status, data: {events, evictions, totals, engines}}) => [
     otherPlaneBanner(status),
     totals
       ? tiles(servedTile(status.hit_rate), serversTile(status, totals.servers_by_state),
         usageTile("Memory (L1)", totals.l1, ["servers", null, {sort: "-l1"}]),
         usageTile("Storage (L2)", totals.l2, ["storage"]), clusterTile(status))
-      : tiles(...engineTiles(status), clusterTile(status)),
+      : tiles(...engineTiles(status, engines), clusterTile(status)),
     el("div.overview",
       attention(status.problems, describeOutage(status)),
       charts(status, ...totals ? [servedChart, recomputedChart] : [],
