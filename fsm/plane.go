@@ -81,6 +81,9 @@ type PlaneLoader interface {
 	// Finish returns the digest of the loaded state, and an install function that makes the loaded state current.
 	// The install function must not fail.
 	Finish() (d registry.Digest, install func(), err error)
+	// FormerDigest returns the digest that releases up to 0.15 have stored for the same state. It may be called after
+	// Finish has succeeded, if the snapshot has a section of the plane.
+	FormerDigest() registry.Digest
 }
 
 // planeEntrySpec returns the spec for a plane's entry. If the entry's plane is not in planes, the spec has no

@@ -312,8 +312,19 @@ func (r *snapshotReader) finish() (err error) {
 		}
 		r.installs = append(r.installs, install)
 	}
-	if built != r.Digest {
+	if built != r.Digest && r.formerDigest() != r.Digest {
 		return fmt.Errorf("digest %v, want %v", built, r.Digest)
 	}
 	return nil
+}
+
+// formerDigest returns the digest that releases up to 0.15 have stored for the state that finish has built.
+func (r *snapshotReader) formerDigest() registry.Digest {
+	d := r.reg.Digest()
+	for i, p := range r.opts.Planes {
+		if _, hadSections := r.Planes[p.Number()]; hadSections {
+			d = chainPlaneDigest(d, p.Number(), r.planes[i].FormerDigest())
+		}
+	}
+	return d
 }

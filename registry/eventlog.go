@@ -6,6 +6,8 @@ import (
 	"iter"
 	"slices"
 	"strings"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/fixedtext"
 )
 
 // Errors with which RunEvent and FinishEvent reject an operation.
@@ -394,7 +396,7 @@ func (r *Registry) unconfirmedDetail(e *EventEntry) string {
 	if more := len(missing) - listed; more > 0 {
 		which = fmt.Sprintf("ranks %s and %d more do", strings.Join(ranks, ", "), more)
 	}
-	return fmt.Sprintf("instance %q has not reported the moved chunks within %ds: %s not hold the last of them at %q; "+
+	return fmt.Sprintf("instance %s has not reported the moved chunks within %ds: %s not hold the last of them at %s; "+
 		"they may be there all the same, but lookups do not find them",
-		e.Dest.Instance, r.opts.ConfirmWithin/second, which, e.Dest.Location)
+		fixedtext.Quote(e.Dest.Instance), r.opts.ConfirmWithin/second, which, fixedtext.Quote(e.Dest.Location))
 }

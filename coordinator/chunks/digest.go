@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/kvctrl/kvctrl/internal/encoding/fixedtext"
 )
 
 // Digest is a checksum of a table's contents, by which replicas are compared. It covers the placements, the set of
@@ -22,7 +24,7 @@ func (t *Table) Digest() Digest {
 	t.mu.RLock()
 	input := t.captureDigestInput()
 	t.mu.RUnlock()
-	return input.compute()
+	return input.compute(fixedtext.Quote)
 }
 
 // digestInput is a copy of the state that a Digest covers, so that the hashing can run without the table's lock.
@@ -51,7 +53,7 @@ func (t *Table) captureDigestInput() digestInput {
 
 // compute returns the Digest of the captured state. It hashes each item separately and adds up the hashes, so the order
 // of the holders does not matter. The format strings are part of the digest and must never change.
-func (in *digestInput) compute() (digest Digest) {
+func (in *digestInput) compute(quote func(string) string) (digest Digest) {
 	var low, high uint64
 	var item []byte
 	addItem := func(format string, args ...any) {
@@ -62,10 +64,10 @@ func (in *digestInput) compute() (digest Digest) {
 	}
 	addItem("clock %d", in.lruClock)
 	for _, instance := range in.hidden {
-		addItem("hidden %q", instance)
+		addItem("hidden %s", quote(instance))
 	}
 	for _, h := range in.holders {
-		addItem("%q %d %d %q %t %d", h.Instance, h.Incarnation, h.Tier, h.Backend, h.Shared, h.digest)
+		addItem("%s %d %d %s %t %d", quote(h.Instance), h.Incarnation, h.Tier, quote(h.Backend), h.Shared, h.digest)
 	}
 	binary.LittleEndian.PutUint64(digest[:], low)
 	binary.LittleEndian.PutUint64(digest[8:], high)

@@ -45,11 +45,11 @@ func longChunkSum(hash []byte, seed uint64) uint64 {
 }
 
 // seed hashes all fields of the family to 64 bits. The result seeds chunkSum, so that equal chunk hashes have different
-// sums in different families.
-func (f *Family) seed() uint64 {
-	fields := fmt.Appendf(nil, "%q %q %d %d %d", f.Model, f.Salt, f.Group, f.Ranks, f.Width)
+// sums in different families. quote is a function of package fixedtext.
+func (f *Family) seed(quote func(string) string) uint64 {
+	fields := fmt.Appendf(nil, "%s %s %d %d %d", quote(f.Model), quote(f.Salt), f.Group, f.Ranks, f.Width)
 	if f.Tags != "" {
-		fields = fmt.Appendf(fields, " %q", string(f.Tags))
+		fields = fmt.Appendf(fields, " %s", quote(string(f.Tags)))
 	}
 	hash := sha256.Sum256(fields)
 	return binary.BigEndian.Uint64(hash[:])

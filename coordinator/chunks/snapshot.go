@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
+	"github.com/kvctrl/kvctrl/internal/encoding/fixedtext"
 )
 
 // Page is one part of a table's snapshot, in columnar form. A snapshot has at least one page. Pages must be loaded in
@@ -111,7 +112,7 @@ func (s *Snapshot) Release() {
 }
 
 // Digest returns the table's digest at the time of the snapshot. It does not require reading the pages.
-func (s *Snapshot) Digest() Digest { return s.digestInput.compute() }
+func (s *Snapshot) Digest() Digest { return s.digestInput.compute(fixedtext.Quote) }
 
 func (s *Snapshot) hasSaved(rowNum uint32) bool { return s.isSaved[rowNum/64]>>(rowNum%64)&1 != 0 }
 

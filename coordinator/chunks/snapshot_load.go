@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
+	"github.com/kvctrl/kvctrl/internal/encoding/fixedtext"
 )
 
 // Loader restores a table from the pages of a snapshot. Create a Loader with NewLoader, call Load for each page, and
@@ -22,10 +23,15 @@ type Loader struct {
 	cachedSizeID uint32 // 0 if the cache is empty
 
 	pendingIndex rows.PendingIndex // loaded rows that Table has yet to add to the hash index
+
+	// For Unicode15Digest, olderSeeds has the seed of each family by its index in the pages, and olderTerms has what
+	// those seeds add to the digest of each holder.
+	olderSeeds []uint64
+	olderTerms map[*Holder]uint64
 }
 
 // NewLoader returns a Loader that fills a new table with the given options.
-func NewLoader(o Options) *Loader { return &Loader{table: New(o)} }
+func NewLoader(o Options) *Loader { return &Loader{table: New(o), olderTerms: map[*Holder]uint64{}} }
 
 // Table builds the hash index and returns the restored table. Call Table after the last page; further calls return the
 // same table. Load does not detect missing or duplicate rows, so the caller must compare the table's Digest with the
@@ -35,6 +41,16 @@ func (l *Loader) Table() *Table {
 	l.pendingIndex = rows.PendingIndex{}
 	l.table.reclaimIDs()
 	return l.table
+}
+
+// Unicode15Digest returns the digest that releases up to 0.15 have stored for the restored table. It differs from the
+// table's Digest if a name has a character that is newer than Unicode 15.
+func (l *Loader) Unicode15Digest() Digest {
+	input := l.table.captureDigestInput()
+	for i, h := range input.holders {
+		input.holders[i].digest += l.olderTerms[h.Holder]
+	}
+	return input.compute(fixedtext.QuoteUnicode15)
 }
 
 // Load adds the next page of the snapshot to the table. The caller may reuse the page afterwards.
@@ -55,6 +71,7 @@ func (l *Loader) Load(page *Page) error {
 			return fmt.Errorf("key family %+v has an invalid hash width or first rank", f)
 		}
 		l.familyIDs = append(l.familyIDs, t.internFamily(f))
+		l.olderSeeds = append(l.olderSeeds, f.seed(fixedtext.QuoteUnicode15))
 	}
 	for _, h := range page.Holders {
 		l.holderIDs = append(l.holderIDs, t.internHolder(h))
@@ -126,6 +143,13 @@ func (l *Loader) loadRow(pageRow Row, unread *Page) error {
 		record := rows.NewRecord(holderID, l.cachedSizeID, pageRecord.Ranks)
 		t.addRecord(row, record)
 		t.accountRecord(familyID, key.Sum, record, 0, pageRecord.Ranks)
+		if seed := l.olderSeeds[pageRow.Family]; seed != family.value.seed {
+			var older rows.Chunk
+			setRowKey(&older, hash, familyID, seed)
+			l.olderTerms[t.holders.entries[holderID].value.Holder] +=
+				recordDigest(older.Sum, pageRecord.Size, pageRecord.Ranks) -
+					recordDigest(key.Sum, pageRecord.Size, pageRecord.Ranks)
+		}
 	}
 	if ranks&^family.value.validRanks != 0 || pageRow.Counted&^ranks != 0 {
 		return fmt.Errorf("a row of key family %+v has invalid rank masks: %#x stored, %#x with access counts",

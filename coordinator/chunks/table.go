@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
+	"github.com/kvctrl/kvctrl/internal/encoding/fixedtext"
 )
 
 // Options configure a Table. The zero value is valid.
@@ -111,7 +112,7 @@ func (t *Table) internFamily(f Family) uint32 {
 		}
 		_, isAdapter := f.Tags.Get(tagLoRA)
 		t.families.entries[id].value = familyState{
-			seed:       f.seed(),
+			seed:       f.seed(fixedtext.Quote),
 			validRanks: f.validRanks(),
 			shape:      t.acquireShape(&f),
 			variant:    t.acquireVariant(&f),

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
+	"github.com/kvctrl/kvctrl/internal/encoding/fixedtext"
 )
 
 // HashContents implements statecheck.Hasher. It covers what Digest covers, but reads the placements themselves.
@@ -32,16 +33,19 @@ func (s *captured) sumPlacements(ctx context.Context) (sum uint64) {
 	var holders []uint64
 	var input []byte
 	var pacer statecheck.Pacer
+	quote := fixedtext.Quote
 	for page := range s.Pages() {
 		if ctx.Err() != nil {
 			break
 		}
 		for _, f := range page.Families {
-			input = fmt.Appendf(input[:0], "%q %q %d %d %q", f.Model, f.Salt, f.Group, f.Ranks, string(f.Tags))
+			input = fmt.Appendf(input[:0], "%s %s %d %d %s",
+				quote(f.Model), quote(f.Salt), f.Group, f.Ranks, quote(string(f.Tags)))
 			families = append(families, family{xxh3.Hash(input), f.Width})
 		}
 		for _, h := range page.Holders {
-			input = fmt.Appendf(input[:0], "%q %d %d %q %t", h.Instance, h.Incarnation, h.Tier, h.Backend, h.Shared)
+			input = fmt.Appendf(input[:0], "%s %d %d %s %t",
+				quote(h.Instance), h.Incarnation, h.Tier, quote(h.Backend), h.Shared)
 			holders = append(holders, xxh3.Hash(input))
 		}
 		hashes := page.Hashes

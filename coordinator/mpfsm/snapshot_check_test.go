@@ -4,12 +4,15 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
+	"fmt"
 	"io"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/registry"
@@ -108,6 +111,40 @@ func TestHashContents_SurvivesASnapshot(t *testing.T) {
 			}
 			if x, y := a.checkDigest(t), b.checkDigest(t); x != y {
 				t.Fatalf("seed %d, entry %d: got %x after a snapshot, want %x", seed, i, y, x)
+			}
+		}
+	}
+}
+
+// newCharacters returns a replica whose names have a character of Unicode 16, beside some that have none.
+func newCharacters() *replica {
+	const emoji = "\U0001FAE9"
+	random := rand.New(rand.NewPCG(1, 1))
+	plain, salted, onOtherServer := stored(random, 1, 4, 2), stored(random, 2, 4, 2), stored(random, 1, 4, 2)
+	salted.Families[0].Salt = emoji
+	onOtherServer.Holder.Instance = emoji
+	onOtherServer.Families[0].Tags = chunks.NewTags(map[string]string{"a": emoji})
+	r := newReplica()
+	r.apply(oldEvents(0, []directory.Batch{plain, salted, onOtherServer}))
+	return r
+}
+
+// Releases 0.15 and 0.16 have written these snapshots of that replica. Their versions of Go quote differently.
+func TestSnapshot_OpensWhicheverToolchainWroteIt(t *testing.T) {
+	const checkDigestOf016 = "cfa51b37cfd9bab7f64c04662f6aff6e"
+	for _, release := range []string{"0.15", "0.16"} {
+		file, err := os.Open("testdata/new-characters-" + release + ".snapshot")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer file.Close()
+		r := newReplica()
+		if err := r.Restore(file); err != nil {
+			t.Fatalf("%s: %v", release, err)
+		}
+		for _, r := range []*replica{r, newCharacters()} {
+			if got := fmt.Sprintf("%x", r.checkDigest(t)); got != checkDigestOf016 {
+				t.Errorf("%s: got the digest %s in a check, want %s", release, got, checkDigestOf016)
 			}
 		}
 	}

@@ -179,3 +179,6 @@ func (l *loader) Finish() (registry.Digest, func(), error) {
 	}
 	return digest(&l.whole, table.Digest()), install, nil
 }
+
+// FormerDigest implements fsm.PlaneLoader.
+func (l *loader) FormerDigest() registry.Digest { return digest(&l.whole, l.table.Unicode15Digest()) }
