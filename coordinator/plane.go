@@ -205,6 +205,7 @@ func (p *Plane) apiOptions(a api.Options) api.Options {
 	a.LeaseShare = o.LeaseShare
 	a.NoEviction = o.NoEviction
 	a.NoPrefetch = o.NoPrefetch
+	a.OptionalTags = o.OptionalTags
 	a.DiscardsTokenIDs = o.TokenMemory <= 0
 	a.Logger = o.Logger.Named("coordinator")
 	a.Loops = map[string]*loopstats.Loop{"health": &p.tracker.Checks, "healing": &p.repairer.Passes}

@@ -23,7 +23,8 @@ type Coordinator struct {
 	LeaseShare    float64
 	NoEviction    bool // disables quotas, pins and deletes
 	NoPrefetch    bool
-	ScrapeServers bool // enables the requests for the MP servers' metrics
+	OptionalTags  []string // see api.Options
+	ScrapeServers bool     // enables the requests for the MP servers' metrics
 	Kafka         Kafka
 	Files         lmckpt.Paths  // checkpoint of LMCache's coordinator to import into a new cluster
 	KeepAlive     time.Duration // idle connections stay open for at least this long

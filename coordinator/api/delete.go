@@ -3,9 +3,12 @@ package api
 import (
 	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -16,9 +19,29 @@ import (
 var bodyDelete = slices.Concat(rest.Schema{fieldInstanceID}, promptFields, rest.Schema{
 	{Name: "tier", Kind: rest.KindString, Words: tierNames, Doc: "Tier to delete from. Default: all."},
 	{Name: "force", Kind: rest.KindBool, Doc: "Also delete pinned and locked keys, and remove their pins."},
+	fieldOptionalTags,
 	fieldEventID,
 	rest.Closed, // An ignored tier would delete from all tiers.
 })
+
+var fieldOptionalTags = rest.Field{
+	Name: "optional_tags", Kind: rest.KindAny,
+	Doc: "Tags that match any value unless they are given. An empty list matches the tags exactly. Default: " +
+		"token_delete_optional_tags of --extra-config, or else kv_dtype and revision.",
+	Shape: map[string]any{"type": "array", "items": map[string]any{"type": "string", "minLength": 1}},
+	Check: func(v rest.Value) error {
+		_, err := optionalTagsOf(v)
+		return err
+	},
+}
+
+// optionalTagsOf returns the names in the field optional_tags. The result is nil only if the field is absent.
+func optionalTagsOf(v rest.Value) (names []string, err error) {
+	if v.Present && (json.Unmarshal(v.Raw, &names) != nil || names == nil || slices.Contains(names, "")) {
+		return nil, errors.New("optional_tags must be a list of tag names")
+	}
+	return names, nil
+}
 
 // deleteResponse is the response of POST /cache/delete.
 type deleteResponse struct {
@@ -33,6 +56,10 @@ type deleteResponse struct {
 // deleteMutation returns the mutation for POST /cache/delete, which deletes a prompt's chunks on one MP server. Pinned
 // keys are skipped, unless the request sets force or deletes only from L1.
 func (s *Server) deleteMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
+	named, err := namedFromBody(body, fieldOptionalTags.Name)
+	if err = cmp.Or(err, requireWorld(body, named)); err != nil {
+		return nil, err
+	}
 	prompt := promptFromBody(body)
 	request := servers.Request{
 		Kind:   registry.CommandDelete,
@@ -41,28 +68,33 @@ func (s *Server) deleteMutation(opts replica.RequestOptions, body rest.Values) (
 		Tier:   cmp.Or(body["tier"].Str, "all"),
 		Force:  body["force"].Boolean,
 	}
+	request.OptionalTags, _ = optionalTagsOf(body[fieldOptionalTags.Name]) // The schema has validated them.
+	for _, group := range named.groups {
+		request.Named = append(request.Named, group.Prompt)
+	}
 	execute := func(ctx context.Context, request servers.Request) (servers.Removed, error) {
 		// request keeps the client's name for the model, so that a retry has the same fingerprint.
-		bufs := lookupBuffers{request: prompt}
-		if err := cmp.Or(validatePrompt(&prompt), s.resolveModel(&bufs.request, request.Server)); err != nil {
-			return servers.Removed{}, err
+		selector := deleteSelector{Server: s, request: request, running: map[directory.PinTarget][]string{}}
+		var selections []servers.Selection
+		var err error
+		if named.numKeys > 0 {
+			selections, err = selector.byKeys(ctx, named)
+		} else {
+			selections, err = selector.byPrompt(ctx, prompt)
 		}
-		keys, numChunks, err := s.promptKeys(&bufs)
-		if err != nil || numChunks == 0 {
+		if err != nil || len(selections) == 0 {
 			return servers.Removed{}, err
 		}
 		skipPinned := request.Tier != "l1" && !request.Force
-		selection, err := s.selectForDelete(ctx, request, keys, max(prompt.World, 1))
-		if err != nil {
-			return servers.Removed{}, err
+		for i := range selections {
+			selection := &selections[i]
+			selection.Keys, selection.Pinned = s.expandObjectGroups(selection.Keys, skipPinned)
+			selection.Unlisted, _ = s.expandObjectGroups(selection.Unlisted, skipPinned)
 		}
-		selection.Chunks = int64(numChunks)
-		selection.Keys, selection.Pinned = s.expandObjectGroups(selection.Keys, skipPinned)
-		selection.Unlisted, _ = s.expandObjectGroups(selection.Unlisted, skipPinned)
-		if len(selection.Keys) == 0 && len(selection.Unlisted) == 0 {
-			return servers.Removed{Chunks: selection.Chunks, Skipped: selection.Pinned}, nil
+		if all := servers.Merge(selections); len(all.Keys) == 0 && len(all.Unlisted) == 0 {
+			return servers.Removed{Chunks: all.Chunks, Skipped: all.Pinned}, nil
 		}
-		return s.opts.Commander.Delete(ctx, request, selection)
+		return s.opts.Commander.Delete(ctx, request, selections...)
 	}
 	server := request.Server
 	toResponse := func(operationID string, outcome servers.Removed) any {

@@ -12,9 +12,11 @@ import (
 
 	"github.com/gorilla/mux"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/client"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -73,18 +75,9 @@ type prefetchResponse struct {
 // prefetchMutation returns the mutation for POST /cache/prefetches, which asks one MP server to load a prompt's chunks
 // into L1. The mutation completes when the server has accepted the request, before the chunks are loaded.
 func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
-	prompt := promptFromBody(body)
-	if err := s.resolveModel(&prompt, body["instance_id"].Str); err != nil {
+	request, err := s.prefetchRequest(body)
+	if err != nil {
 		return nil, err
-	}
-	request := servers.Request{
-		Kind:     registry.CommandPrefetch,
-		Server:   body["instance_id"].Str,
-		Prompt:   toServerPrompt(prompt),
-		Unpolled: body[fieldUnpolled.Name].Boolean,
-	}
-	if prompt.Tags.Suffix() == "" {
-		request.ChooseSuffix = s.suffixChooser(prompt)
 	}
 	server := request.Server
 	unpolled := request.Unpolled
@@ -110,6 +103,39 @@ func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values)
 		return respond(operation)
 	}
 	return mutation, nil
+}
+
+// prefetchRequest converts the body of a prefetch.
+func (s *Server) prefetchRequest(body rest.Values) (servers.Request, error) {
+	request := servers.Request{
+		Kind: registry.CommandPrefetch, Server: body["instance_id"].Str, Unpolled: body[fieldUnpolled.Name].Boolean,
+	}
+	named, err := namedFromBody(body)
+	if err = cmp.Or(err, requireWorld(body, named)); err != nil {
+		return request, err
+	}
+	prompt := promptFromBody(body)
+	switch {
+	case named.numKeys == 0:
+		err = s.resolveModel(&prompt, request.Server)
+	case len(named.groups) > 1:
+		err = valueError("keys must name the same model, world size, cache_salt and tags", []byte("null"), "body")
+	case named.groups[0].World == 0:
+		err = valueError("the keys' kv_rank packs no world size; pass keys as the directory lists them",
+			[]byte("null"), "body")
+	default:
+		group := named.groups[0]
+		prompt = wire.Lookup{Model: group.Model, Salt: group.Salt, Tags: group.Tags, World: group.World}
+		request.Named = []chunks.Prompt{group.Prompt}
+	}
+	if err != nil {
+		return request, err
+	}
+	request.Prompt = toServerPrompt(prompt)
+	if prompt.Tags.Suffix() == "" {
+		request.ChooseSuffix = s.suffixChooser(prompt)
+	}
+	return request, nil
 }
 
 // countPrefetch adds the result of a prefetch to the metrics, unless it was refused or is unknown. One that no

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -14,18 +13,18 @@ import (
 
 // promptFields are the body fields that name a prompt in a delete or a prefetch. As in LMCache, they include the model
 // and the world size.
-var promptFields = rest.Schema{
+var promptFields = orKeys(rest.Schema{
 	fieldStoredModel,
 	requiredField(wire.FieldWorld, "World size (number of ranks) of the engine."),
 	wire.FieldTokens,
 	wire.FieldSalt,
 	wire.FieldTags,
-}
+})
 
 // pinnedPromptFields are the body fields that name the prompt of a pin.
-var pinnedPromptFields = rest.Schema{
+var pinnedPromptFields = orKeys(rest.Schema{
 	fieldStoredModel, fieldAnyWorldSize, wire.FieldTokens, wire.FieldSalt, wire.FieldTags,
-}
+})
 
 // fieldStoredModel is the model_name field of a write.
 var fieldStoredModel = requiredField(wire.FieldModel,
@@ -92,8 +91,7 @@ func (s *Server) hashPrompt(bufs *lookupBuffers) (rankGroups []chunks.RankSet, e
 	}
 	worldSize := max(prompt.World, 1)
 	if numKeys := len(prompt.Tokens) / bufs.search.Size * worldSize; numKeys > maxPromptKeys {
-		return nil, badRequest(
-			fmt.Sprintf("too many keys in a single request (limit=%d, got=%d)", maxPromptKeys, numKeys))
+		return nil, errTooManyKeys(numKeys)
 	}
 	keyGroup := chunks.Family{Model: prompt.Model, Salt: prompt.Salt, Tags: prompt.Tags, Width: bufs.search.Width}
 	return chunks.SingleNodeLayout(keyGroup, worldSize), nil

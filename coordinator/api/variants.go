@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -15,18 +16,116 @@ import (
 )
 
 // LMCache's deletes and prefetches name exact keys, but clients do not know the suffixes that the engine plugin gives
-// a model (see chunks.CutSuffix). This file supplies them, unless a request has its own.
+// a model (see chunks.CutSuffix). This file supplies them, unless a request has its own, and the tags that a delete
+// may omit.
 
-// selectForDelete returns a prompt's keys with every suffix under which a server may hold them. prompt has the keys
+// deleteSelector finds the keys of one delete.
+type deleteSelector struct {
+	*Server
+	request servers.Request
+	// running caches runningSuffixes, which may have to ask the MP server.
+	running map[directory.PinTarget][]string
+}
+
+// byKeys returns a selection for each group of keys.
+func (s deleteSelector) byKeys(ctx context.Context, named namedChunks) (all []servers.Selection, err error) {
+	for _, group := range named.groups {
+		selection, err := s.withSuffixes(ctx, group.Keys(), group.World)
+		if err != nil {
+			return nil, err
+		}
+		selection.Chunks = int64(named.numChunks)
+		selection.World = group.World
+		all = append(all, selection)
+	}
+	return all, nil
+}
+
+// byPrompt returns a selection for the prompt's own tags, and one for each other set that the optional tags let it
+// match. It returns none if the prompt is shorter than one chunk.
+func (s deleteSelector) byPrompt(ctx context.Context, prompt wire.Lookup) (all []servers.Selection, err error) {
+	bufs := lookupBuffers{request: prompt}
+	if err := cmp.Or(validatePrompt(&prompt), s.resolveModel(&bufs.request, s.request.Server)); err != nil {
+		return nil, err
+	}
+	keys, numChunks, err := s.promptKeys(&bufs)
+	if err != nil || numChunks == 0 {
+		return nil, err
+	}
+	table := s.opts.Directory.Chunks()
+	others := table.TagSets(keys[0].Namespace(), s.optionalTags())
+	isComplete := s.hasCompleteIndex(s.request.Server, s.request.Tier)
+	// The events of the newest chunks may be on their way, so the index rules a set out only if there are many.
+	sendsUnlisted := !isComplete || len(others) <= chunks.MaxVariants
+
+	var unlisted []int // indexes into all
+	numKeys := 0
+	for _, tags := range append([]chunks.Tags{keys[0].Tags}, others...) {
+		tagged := slices.Clone(keys)
+		for i := range tagged {
+			tagged[i].Tags = tags
+		}
+		selection, err := s.withSuffixes(ctx, tagged, prompt.World)
+		if err != nil {
+			return nil, err
+		}
+		if !slices.ContainsFunc(selection.Keys, s.isListed) {
+			if !sendsUnlisted && len(all) > 0 {
+				continue
+			}
+			unlisted = append(unlisted, len(all))
+		}
+		if numKeys += len(selection.Keys) + len(selection.Unlisted); numKeys > maxPromptKeys && len(all) > 0 {
+			return nil, badRequest(fmt.Sprintf("the delete would name more than %d keys in its %d sets of tags; "+
+				"give more tags, or purge the tenant or the model instead", maxPromptKeys, 1+len(others)))
+		}
+		selection.Chunks = int64(numChunks)
+		selection.World = prompt.World
+		selection.Prompt = tagged
+		all = append(all, selection)
+	}
+
+	if len(unlisted) < len(all) { // For L2, LMCache would count the absent keys as deleted.
+		for _, i := range unlisted {
+			all[i].Unlisted = append(all[i].Unlisted, all[i].Keys...)
+			all[i].Keys = nil
+		}
+	}
+	return all, nil
+}
+
+// optionalTags returns the names of the tags that match any value unless the request has them.
+func (s deleteSelector) optionalTags() []string {
+	switch {
+	case s.request.OptionalTags != nil:
+		return s.request.OptionalTags
+	case s.opts.OptionalTags != nil:
+		return s.opts.OptionalTags
+	}
+	return []string{chunks.TagKVDType, chunks.TagRevision}
+}
+
+// isListed reports whether the index has a key in any object group.
+func (s *Server) isListed(key chunks.Key) bool {
+	table := s.opts.Directory.Chunks()
+	return table.Find(key, new(chunks.Entry)) || len(table.Groups(key)) > 0
+}
+
+// withSuffixes returns a prompt's keys with every suffix under which a server may hold them. prompt has the keys
 // as the request names them, and is not empty.
-func (s *Server) selectForDelete(ctx context.Context, r servers.Request, prompt []chunks.Key,
-	world int) (servers.Selection, error) {
+func (s deleteSelector) withSuffixes(ctx context.Context, prompt []chunks.Key, world int) (servers.Selection, error) {
+	r := s.request
 	space := prompt[0].Namespace()
 	if space.Tags.Suffix() != "" {
 		return servers.Selection{Keys: prompt}, nil
 	}
 	table := s.opts.Directory.Chunks()
-	running := s.runningSuffixes(ctx, r.Server, space.Model, world)
+	engines := directory.PinTarget{Model: space.Model, World: world}
+	running, known := s.running[engines]
+	if !known {
+		running = s.runningSuffixes(ctx, r.Server, space.Model, world)
+		s.running[engines] = running
+	}
 	suffixes := slices.Concat([]string{""}, running, table.Suffixes(space))
 	slices.Sort(suffixes)
 	suffixes = slices.Compact(suffixes)
@@ -42,14 +141,13 @@ func (s *Server) selectForDelete(ctx context.Context, r servers.Request, prompt 
 			"would have to name %d keys in each of %d variants, but the limit is %d keys; "+
 			"purge the tenant or the model instead", r.Server, len(prompt), len(suffixes), maxPromptKeys))
 	}
-	var entry chunks.Entry
 	for _, suffix := range suffixes {
 		tags := space.Tags.WithSuffix(suffix)
 		isRunning := slices.Contains(running, suffix)
 		for _, key := range prompt {
 			key.Tags = tags
 			switch {
-			case isRunning || table.Find(key, &entry) || len(table.Groups(key)) > 0:
+			case isRunning || s.isListed(key):
 				selection.Keys = append(selection.Keys, key)
 			case selection.MayLackVariants:
 				selection.Unlisted = append(selection.Unlisted, key)

@@ -29,6 +29,9 @@ func KVRank(world, rank int) int64 {
 	return w<<worldSizeShift | r<<globalRankShift | w<<localSizeShift | r
 }
 
+// WorldOf returns the world size that a kv_rank packs, which is 0 if it does not follow LMCache's packing at all.
+func WorldOf(kvRank int64) int { return int(kvRank >> worldSizeShift & kvRankFieldMask) }
+
 // isPackedRank reports whether a kv_rank follows LMCache's packing, with four fields that are consistent with each
 // other.
 func isPackedRank(kvRank int64) bool {

@@ -185,3 +185,51 @@ func (t *Table) RunsVariant(instance string, s Namespace) bool {
 	}
 	return false
 }
+
+// TagSets returns the sorted tags, without their suffixes, under which a model and a tenant have chunks that match
+// s.Tags apart from optional tags. An optional tag that s.Tags has must still match. The result omits s.Tags itself.
+//
+// Cost: linear in the number of all key families, unless only deployment tags are optional.
+func (t *Table) TagSets(s Namespace, optional []string) (found []Tags) {
+	ignored := map[string]bool{}
+	onlyDeployment := true
+	for _, name := range optional {
+		if _, named := s.Tags.Get(name); !named {
+			ignored[name] = true
+			onlyDeployment = onlyDeployment && IsDeploymentTag(name)
+		}
+	}
+	add := func(stored Tags) {
+		if s.Tags.Suffix() == "" {
+			stored = stored.WithoutSuffix()
+		}
+		rest := stored
+		for name := range stored.All() {
+			if ignored[name] {
+				rest = rest.without(name)
+			}
+		}
+		if rest == s.Tags && stored != s.Tags {
+			found = append(found, stored)
+		}
+	}
+
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if onlyDeployment {
+		shared := Namespace{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}
+		for tags, variant := range t.variants[shared] {
+			if variant.keys > 0 {
+				add(tags)
+			}
+		}
+	} else {
+		for f, id := range t.families.ids {
+			if f.Model == s.Model && f.Salt == s.Salt && t.families.entries[id].value.stored.keys > 0 {
+				add(f.Tags)
+			}
+		}
+	}
+	slices.Sort(found)
+	return slices.Compact(found)
+}

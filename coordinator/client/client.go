@@ -165,7 +165,7 @@ func (c *Client) stream(ctx context.Context, server directory.Server, method, pa
 	}
 	defer release()
 	if prompt, isCompact := body.(CompactPrompt); isCompact {
-		body = prompt.Expand()
+		body = prompt.body()
 	}
 	req, err := c.newRequest(ctx, server, method, path, query, body)
 	if err != nil {

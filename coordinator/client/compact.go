@@ -3,6 +3,8 @@ package client
 import (
 	"context"
 	"encoding/binary"
+	"encoding/hex"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -15,6 +17,9 @@ type CompactPrompt struct {
 	prompt plan.Prompt // without its tokens
 	count  int
 	tokens []byte // varints
+	// hashes names the chunks instead, if width is not 0.
+	hashes []byte
+	width  int
 }
 
 // Compact returns the compact form of a prompt, which does not refer to its tokens.
@@ -44,6 +49,28 @@ func (p CompactPrompt) Expand() plan.Prompt {
 func (p CompactPrompt) WithTags(tags chunks.Tags) CompactPrompt {
 	p.prompt.Tags = tags
 	return p
+}
+
+// WithChunks returns a prompt that names its chunks by their concatenated hashes. Only servers of LMCache 0.5.9 and
+// later can prefetch it.
+func (p CompactPrompt) WithChunks(hashes []byte, width int) CompactPrompt {
+	p.hashes, p.width = hashes, width
+	return p
+}
+
+// body returns the body of a prefetch. One key of a chunk stands for all of its ranks.
+func (p CompactPrompt) body() any {
+	if p.width == 0 {
+		return p.Expand()
+	}
+	var keys []objectKey
+	for hash := range slices.Chunk(p.hashes, p.width) {
+		keys = append(keys, objectKey{
+			Hash: hex.EncodeToString(hash), Model: p.prompt.Model, Rank: chunks.KVRank(int(p.prompt.WorldSize), 0),
+			Salt: p.prompt.Salt, Tags: p.prompt.Tags,
+		})
+	}
+	return map[string]any{"keys": keys}
 }
 
 // Prefetch is like Client.Prefetch, but expands the prompt only when the request has a slot.

@@ -31,6 +31,25 @@ func EncodePins(idempotencyKey uint64, keys []chunks.Key, change int) []byte {
 	return encode(TypePins, oldestVersionFor(directory.Batch{Families: p.families}), &p)
 }
 
+// SplitPinKeys divides keys into parts that each fit into an entry from EncodePins.
+func SplitPinKeys(keys []chunks.Key) (parts [][]chunks.Key) {
+	const maxNameBytes = 256 << 10
+	families := map[chunks.Family]bool{}
+	start, nameBytes := 0, 0
+	for i, key := range keys {
+		if family, _ := key.Family(); !families[family] {
+			families[family] = true
+			nameBytes += len(key.Model) + len(key.Salt) + len(key.Tags)
+		}
+		if end := i + 1; end == len(keys) || end-start == MaxPinned || nameBytes >= maxNameBytes {
+			parts = append(parts, keys[start:end])
+			start, nameBytes = end, 0
+			clear(families)
+		}
+	}
+	return parts
+}
+
 // DecodePins decodes the result of an entry from EncodePins. The error is ErrFull if the entry changed nothing because
 // it would exceed the limit on pinned keys.
 func DecodePins(result any) error {

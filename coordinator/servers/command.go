@@ -2,7 +2,6 @@ package servers
 
 import (
 	"context"
-	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"strings"
@@ -72,6 +71,11 @@ type Request struct {
 	Server string
 	// Prompt is the prompt whose chunks are deleted or prefetched.
 	Prompt plan.Prompt
+	// Named holds the chunks of a request that names keys instead. A prefetch has one element, and a Prompt without
+	// token IDs.
+	Named []chunks.Prompt
+	// OptionalTags is the field of a delete, or nil if the request lacks it. Only its fingerprint uses it.
+	OptionalTags []string
 	// Tier is the tier to delete from: "l1", "l2" or "all". A prefetch ignores it.
 	Tier string
 	// Force makes a delete include pinned and locked keys. A prefetch ignores it.
@@ -89,16 +93,9 @@ func (r *Request) operation() lifecycle.Job {
 		ID:          r.EventID,
 		Kind:        r.Kind,
 		Source:      registry.Target{Instance: r.Server, Location: r.Tier},
-		Fingerprint: fingerprint(r.Server, r.Prompt, r.Tier, r.Force),
+		Fingerprint: r.fingerprint(),
 		Tokens:      int64(len(r.Prompt.Tokens)),
 	}
-}
-
-// fingerprint returns a 128-bit hash of an operation's parameters. Comparing fingerprints distinguishes a retry from
-// a different request that reuses the operation ID.
-func fingerprint(parameters ...any) [16]byte {
-	sum := sha256.Sum256(asJSON(parameters))
-	return [16]byte(sum[:16])
 }
 
 // Recorded looks up the outcome of a finished command in this replica's registry, without contacting the leader.
@@ -140,6 +137,9 @@ func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
 // Errors: *UnknownServerError, *DrainingError, and those of lifecycle.Runner.Do.
 func (c *Commander) Prefetch(ctx context.Context, r Request) (client.Submitted, error) {
 	prompt := client.Compact(r.Prompt)
+	if len(r.Named) > 0 {
+		prompt = prompt.WithChunks(r.Named[0].Hashes, r.Named[0].Width)
+	}
 	unpolled := r.Unpolled
 	choose := r.ChooseSuffix
 	send := func(ctx context.Context, server directory.Server, _ *warnings) (client.Submitted, int64, error) {

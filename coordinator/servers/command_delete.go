@@ -1,6 +1,7 @@
 package servers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -34,7 +35,7 @@ type Removed struct {
 	Skipped int64 `json:"skipped"`
 }
 
-// Selection holds the keys that a delete command applies to.
+// Selection holds the keys of one model, tenant and set of tags that a delete command applies to.
 type Selection struct {
 	// Keys are the keys to delete.
 	Keys []chunks.Key
@@ -46,6 +47,20 @@ type Selection struct {
 	Prompt []chunks.Key
 	// Chunks is the prompt's number of chunks, and Pinned the number of keys that were left out because of pins.
 	Chunks, Pinned int64
+	// World is the world size of the keys. The default is that of the request's prompt.
+	World int
+}
+
+// Merge returns the keys and the counts of all selections of a command.
+func Merge(selections []Selection) (all Selection) {
+	for _, s := range selections {
+		all.Keys = append(all.Keys, s.Keys...)
+		all.Unlisted = append(all.Unlisted, s.Unlisted...)
+		all.MayLackVariants = all.MayLackVariants || s.MayLackVariants
+		all.Chunks = s.Chunks
+		all.Pinned += s.Pinned
+	}
+	return all
 }
 
 // Delete deletes the selected keys of the request's prompt on its server.
@@ -54,11 +69,12 @@ type Selection struct {
 // Force, it deletes them and removes their pins.
 //
 // Errors: *UnknownServerError, and those of lifecycle.Runner.Do.
-func (c *Commander) Delete(ctx context.Context, r Request, selection Selection) (Removed, error) {
+func (c *Commander) Delete(ctx context.Context, r Request, selections ...Selection) (Removed, error) {
+	selection := Merge(selections)
 	job := r.operation()
 	var pins pinnedPrompt
 	if r.Force {
-		pins = pinnedPrompt{worldSize: int(r.Prompt.WorldSize), digest: directory.DigestPrompt(r.Prompt.Tokens)}
+		pins.digest = directory.DigestPrompt(r.Prompt.Tokens)
 	}
 	r.Prompt.Tokens = nil
 	send := func(ctx context.Context, server directory.Server, w *warnings) (Removed, int64, error) {
@@ -69,8 +85,9 @@ func (c *Commander) Delete(ctx context.Context, r Request, selection Selection) 
 		if err == nil && len(selection.Unlisted) > 0 {
 			_, err = c.executeDelete(ctx, r, server, selection.Unlisted, new(warnings))
 		}
-		if err == nil && r.Force && r.Tier != "l1" {
-			if err = c.releasePins(ctx, pins, selection, pinRevision); err != nil {
+		for i := 0; i < len(selections) && err == nil && r.Force && r.Tier != "l1"; i++ {
+			pins.worldSize = cmp.Or(selections[i].World, int(r.Prompt.WorldSize))
+			if err = c.releasePins(ctx, pins, selections[i], pinRevision); err != nil {
 				err = fmt.Errorf("%d keys deleted, but some are still pinned: %w", result.Deleted, err)
 			}
 		}

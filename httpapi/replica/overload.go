@@ -50,7 +50,7 @@ func newRouteLoad() *routeLoad { return &routeLoad{slots: semaphore.NewWeighted(
 //
 // Ownership: after an error, the caller must not use text.
 func (s *Server) decodeCommand(r *http.Request, rt Route, text []byte, reserved *reservations) (validBody, error) {
-	if err := admission.CheckComplexity(text); err != nil {
+	if err := admission.CheckComplexity(text, rt.Body); err != nil {
 		rest.RecycleBody(text)
 		return validBody{}, err
 	}

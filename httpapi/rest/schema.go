@@ -50,6 +50,8 @@ type Field struct {
 	// MaxItems limits the elements of an array, or the 32-bit token IDs in a base64 string; see Schema.CheckLengths.
 	// The default is 2,097,152 for KindInts, and no limit otherwise.
 	MaxItems int
+	// RequiredWithout names a field in whose absence this one is required.
+	RequiredWithout string
 	// Check is an optional validator that runs if the value satisfies all other constraints.
 	Check func(Value) error
 }
@@ -253,11 +255,13 @@ func (sc Schema) Find(object []byte) []Value {
 // Read converts the values that Find returned for object, in place, and adds any errors to faults. loc is the error
 // location of the object.
 func (sc Schema) Read(found []Value, object []byte, loc []any, faults *Faults) {
+	has := func(i int) bool { return found[i].Raw != nil }
 	for i := range sc {
 		f := &sc[i]
 		v := &found[i]
+		isAlternative := func(other Field) bool { return other.Name == f.RequiredWithout }
 		switch {
-		case v.Raw == nil && f.Required:
+		case v.Raw == nil && (f.Required || f.RequiredWithout != "" && !has(slices.IndexFunc(sc, isAlternative))):
 			faults.Add(Fault{Type: "missing", Loc: append(loc[:len(loc):len(loc)], f.Name),
 				Msg: "Field required", Input: object})
 		case v.Raw == nil:

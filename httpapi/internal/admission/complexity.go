@@ -3,6 +3,7 @@ package admission
 import (
 	"bytes"
 	"fmt"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -16,18 +17,24 @@ const (
 	maxNameBytes = 128 << 10
 	// maxPlainNumber is the length up to which a number with a fraction is easy to convert.
 	maxPlainNumber = 19
+	// keysFactor multiplies the first two limits for a body with keys, so that it has room for 10,000 of them.
+	keysFactor = 16
 )
 
 // CheckComplexity returns an *rest.UnparsableBodyError for a body that would take long to decode. It does not validate
-// the body.
+// the body. schema has the fields that its route accepts.
 //
 // Cost: a few passes of bytes.IndexByte over a prompt of integers.
-func CheckComplexity(body []byte) error {
+func CheckComplexity(body []byte, schema rest.Schema) error {
 	if len(body) <= 2*maxSlowValues {
 		return nil
 	}
+	maxValues, maxNames := maxSlowValues, maxNameBytes
+	if slices.Contains(schema.Names(), "keys") && bytes.Contains(body, []byte(`"keys"`)) {
+		maxValues, maxNames = keysFactor*maxValues, keysFactor*maxNames
+	}
 	var slowValues, nameBytes int
-	for len(body) > 0 && slowValues <= maxSlowValues {
+	for len(body) > 0 && slowValues <= maxValues {
 		between, tail, _ := bytes.Cut(body, []byte(`"`))
 		slowValues += countSlowNumbers(between)
 		length, hasEscapes := measureString(tail)
@@ -41,11 +48,11 @@ func CheckComplexity(body []byte) error {
 		}
 	}
 	switch {
-	case slowValues > maxSlowValues:
+	case slowValues > maxValues:
 		return &rest.UnparsableBodyError{Why: fmt.Sprintf("more than %d fields, strings with escapes, and numbers "+
-			"with an exponent or a long fraction", maxSlowValues)}
-	case nameBytes > maxNameBytes:
-		return &rest.UnparsableBodyError{Why: fmt.Sprintf("more than %d KiB of field names", maxNameBytes>>10)}
+			"with an exponent or a long fraction", maxValues)}
+	case nameBytes > maxNames:
+		return &rest.UnparsableBodyError{Why: fmt.Sprintf("more than %d KiB of field names", maxNames>>10)}
 	}
 	return nil
 }

@@ -27,7 +27,7 @@ func TestCheckComplexity(t *testing.T) {
 		"exponents":          {list("1e-320"), false},
 		"very long fraction": {list("9007199254740993.0000000000000001"), false},
 	} {
-		if err := CheckComplexity([]byte(tt.body)); (err == nil) != tt.isValid {
+		if err := CheckComplexity([]byte(tt.body), nil); (err == nil) != tt.isValid {
 			t.Errorf("%s: got %v, want success to be %t", name, err, tt.isValid)
 		}
 	}

@@ -53,9 +53,13 @@ func mpSettings(c *Config) Group {
 		policy             l2policy.Policy
 
 		// These settings exist only for compatibility with LMCache.
-		checkpointInterval time.Duration
-		disableMetrics     bool
-		otlpEndpoint       string
+		checkpointInterval     time.Duration
+		disableMetrics         bool
+		otlpEndpoint           string
+		httpLogLevel           string
+		accessLog, noAccessLog bool
+		publicPaths            []string
+		noPublicPaths          bool
 	)
 	nonNegative := satisfies("0 (off) or more", func(d time.Duration) bool { return d >= 0 })
 	positive := satisfies("more than 0", func(d time.Duration) bool { return d > 0 })
@@ -75,8 +79,9 @@ func mpSettings(c *Config) Group {
 	}
 
 	extraConfigOption := setting(&extraConfig, "extra-config", "{}", "",
-		"additional settings, as a JSON object. The only supported key, disabled_controllers, can list "+
-			"FleetEvictionController (disables quotas, pins and deletes) and PrefetchManager (disables prefetches)")
+		"additional settings, as a JSON object. disabled_controllers can list "+
+			"FleetEvictionController (disables quotas, pins and deletes) and PrefetchManager (disables prefetches). "+
+			"token_delete_optional_tags is the default of a delete's optional_tags; use the same on all replicas")
 	// lmcache_controller accepts and ignores any extra_config, so an existing configuration of serve may contain one.
 	extraConfigOption.strictOnlyAsFlag = c.Controller
 
@@ -137,6 +142,14 @@ func mpSettings(c *Config) Group {
 		setting(&otlpEndpoint, "otlp-endpoint", "", "",
 			"not supported: kvctrl does not export OpenTelemetry data",
 			func(text string) (string, error) { return "", fmt.Errorf("%q, but OTLP export is not supported", text) }),
+		setting(&httpLogLevel, "http-log-level", "info", "", "ignored; accepted for compatibility with LMCache. See "+
+			"--log-level", Choice("critical", "error", "warning", "info", "debug", "trace")),
+		setting(&accessLog, "http-access-log", false, "", "ignored; accepted for compatibility with LMCache"),
+		setting(&noAccessLog, "no-http-access-log", false, "", "ignored; accepted for compatibility with LMCache"),
+		setting(&publicPaths, "public-endpoint", nil, "", "accepted for compatibility with LMCache, but only for the "+
+			"paths that always need no token: the health checks and /metrics", values.Each(publicPath)),
+		setting(&noPublicPaths, "no-public-endpoints", false, "",
+			"not supported: the health checks and /metrics always need no token"),
 		setting(&transport, "event-transport", "http", "", "transport for cache events from MP servers: http or "+
 			"kafka. Use the same value on all replicas", Choice("http", "kafka")),
 		setting(&brokers, "kafka-bootstrap-servers", "", "",
@@ -179,10 +192,23 @@ func mpSettings(c *Config) Group {
 		if disableMetrics {
 			s.warnf("disable-metrics has no effect: /metrics is always served")
 		}
+		if noPublicPaths {
+			s.errorf("no-public-endpoints is not supported: %s; restrict them in a proxy", alwaysPublic)
+		}
 		if mp.Addr == "" {
 			warnWithoutMPPort(s, options)
 		}
 	}}
+}
+
+const alwaysPublic = "/healthz, /readyz, /servingz and /metrics always need no token"
+
+// publicPath checks a value of --public-endpoint.
+func publicPath(path string) (string, error) {
+	if !oneOf(path, "/healthz", "/readyz", "/servingz", "/metrics") {
+		return "", fmt.Errorf("%q, but only %s; give the client a token with the role read", path, alwaysPublic)
+	}
+	return path, nil
 }
 
 // warnWithoutMPPort warns about the MP settings of a replica that does not listen for MP servers. They are not errors,
@@ -274,8 +300,8 @@ func seededHashAlgorithm(name string, env map[string]string) string {
 	return name + "@seed=" + values.Unquote(seed)
 }
 
-// applyExtraConfig disables the features that the JSON value of --extra-config lists. It returns one error for each
-// part of the value that kvctrl does not support.
+// applyExtraConfig applies the JSON value of --extra-config. It returns one error for each part of the value that
+// kvctrl does not support.
 func applyExtraConfig(mp *coordinator.Coordinator, text string) []error {
 	var extra map[string]any
 	if text != "" && json.Unmarshal([]byte(text), &extra) != nil {
@@ -283,16 +309,24 @@ func applyExtraConfig(mp *coordinator.Coordinator, text string) []error {
 	}
 	var errs []error
 	for _, key := range sortedKeys(extra) {
-		disabled, isList := extra[key].([]any)
+		list, isList := extra[key].([]any)
 		switch {
-		case key != "disabled_controllers":
+		case key != "disabled_controllers" && key != "token_delete_optional_tags":
 			errs = append(errs, fmt.Errorf("extra-config has %s, but kvctrl supports only disabled_controllers and "+
-				"cannot run Python controllers", key))
+				"token_delete_optional_tags, and cannot run Python controllers", key))
 		case !isList:
-			errs = append(errs, fmt.Errorf("extra-config has disabled_controllers %v, want a list", extra[key]))
+			errs = append(errs, fmt.Errorf("extra-config has %s %v, want a list", key, extra[key]))
+		case key == "disabled_controllers":
+			mp.NoPrefetch = slices.Contains(list, any("PrefetchManager"))
+			mp.NoEviction = slices.Contains(list, any("FleetEvictionController"))
 		default:
-			mp.NoPrefetch = slices.Contains(disabled, any("PrefetchManager"))
-			mp.NoEviction = slices.Contains(disabled, any("FleetEvictionController"))
+			mp.OptionalTags = make([]string, len(list))
+			for i, element := range list {
+				mp.OptionalTags[i], _ = element.(string)
+			}
+			if slices.Contains(mp.OptionalTags, "") {
+				errs = append(errs, fmt.Errorf("extra-config has %s %v, want a list of tag names", key, list))
+			}
 		}
 	}
 	if mp.NoEviction {

@@ -75,6 +75,8 @@ func TestMPSettingsHaveTheSameEffectInServeFromEverySource(t *testing.T) {
 		"enable-blend-lookup": "true", "blend-probe-stride": "4", "disable-metrics": "true", "otlp-endpoint": "",
 		"event-transport": "kafka", "kafka-bootstrap-servers": "k:9092", "kafka-topic": "t", "kafka-group-id": "g",
 		"l2-limit": "fs=1TB", "l2-max-idle": "7d", "l2-evict-unserved": "org/old", "scrape-servers": "false",
+		"http-log-level": "warning", "http-access-log": "true", "no-http-access-log": "true",
+		"public-endpoint": "/metrics", "no-public-endpoints": "false",
 	}
 	seed := []string{"PYTHONHASHSEED=7"}
 	var coordinatorFlags, flags, arguments, variables, yamlLines []string

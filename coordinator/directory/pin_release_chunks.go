@@ -1,0 +1,129 @@
+package directory
+
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// LMCache counts pins by chunk, so a client may pin a prompt and release any of its chunks by key. A ReleaseKeys entry
+// can release only a prefix of a counted pin. This file expresses the former through the latter.
+
+// ChunkRelease takes one count from each of some chunks.
+type ChunkRelease struct {
+	// Keys are the keys whose own count goes down.
+	Keys []chunks.Key
+	// Prefixes release the other chunks that have a count.
+	Prefixes []PrefixRelease
+	// Revision is the PinRevision that the plan is based on.
+	Revision uint64
+}
+
+// PrefixRelease takes one count from each chunk of a prefix.
+type PrefixRelease struct {
+	Scope  PinScope
+	Width  int
+	Hashes []byte
+	// Kept has the keys of the chunks that must not lose a count. Each needs a count of its own first.
+	Kept []chunks.Key
+}
+
+// scopedChunk is a chunk in the scope of a pin.
+type scopedChunk struct {
+	scope PinScope
+	hash  string
+}
+
+// wantedChunk is a chunk to release.
+type wantedChunk struct {
+	world    int
+	released bool
+}
+
+// PlanChunkRelease returns the changes that take one count from the chunk of each key. keys must have all ranks of a
+// chunk. Leases and pins with an ID stay.
+//
+// Cost: linear in the number of chunks of all counted pins. It holds no lock meanwhile.
+func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
+	var plan ChunkRelease
+	var others []chunks.Key
+	for _, key := range keys {
+		d.mu.RLock()
+		hasCount := d.legacyPin(key).Count > 0
+		d.mu.RUnlock()
+		if hasCount {
+			plan.Keys = append(plan.Keys, key)
+		} else {
+			others = append(others, key)
+		}
+	}
+	if len(others) == 0 {
+		return plan
+	}
+
+	plan.Revision = d.PinRevision()
+	_, table := d.capturePins()
+	wanted := map[scopedChunk]*wantedChunk{}
+	scopes := map[PinScope]bool{}
+	for _, key := range others {
+		chunk := &wantedChunk{world: chunks.WorldOf(key.Rank)}
+		if key.Rank != chunks.KVRank(chunk.world, 0) {
+			continue
+		}
+		for _, key.Tags = range key.Tags.AppendSelectors(nil) {
+			for _, world := range []int{chunk.world, AnyWorld} {
+				scope := PinScope{Namespace: key.Namespace(), World: world}
+				scopes[scope] = true
+				wanted[scopedChunk{scope, string(key.Hash)}] = chunk
+			}
+		}
+	}
+
+	var counted []*PinObject
+	counts := map[scopedChunk]int64{}
+	for o := range table.objects.each() {
+		if o.Kind == PinCounted && o.Created <= plan.Revision && scopes[*o.Scope] {
+			counted = append(counted, o)
+			for i, count := range o.Counts {
+				counts[scopedChunk{*o.Scope, string(o.hash(i))}] += count
+			}
+		}
+	}
+	for _, o := range counted {
+		if prefix, found := planPrefixRelease(o, wanted, counts); found {
+			plan.Prefixes = append(plan.Prefixes, prefix)
+		}
+	}
+	return plan
+}
+
+// planPrefixRelease returns the release of a counted pin's chunks up to the last wanted one, and applies it to wanted
+// and to counts, which has the sum of all counted pins for each chunk.
+func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
+	counts map[scopedChunk]int64) (release PrefixRelease, found bool) {
+	chunkAt := func(i int) scopedChunk { return scopedChunk{*o.Scope, string(o.hash(i))} }
+	isDue := func(c scopedChunk) bool { return wanted[c] != nil && !wanted[c].released && counts[c] > 0 }
+	last := o.numChunks() - 1
+	for last >= 0 && !isDue(chunkAt(last)) {
+		last--
+	}
+	if last < 0 {
+		return release, false
+	}
+
+	release = PrefixRelease{Scope: *o.Scope, Width: o.Width, Hashes: o.Hashes[:(last+1)*o.Width]}
+	sized := PinScope{Namespace: o.Scope.Namespace, World: wanted[chunkAt(last)].world}
+	for i := range last + 1 {
+		switch c := chunkAt(i); {
+		case isDue(c):
+			wanted[c].released = true
+			counts[c]--
+		case counts[c] > 0:
+			counts[c]--
+			fallthrough
+		case !o.Scope.anyWorld(): // The entry would take the count of a key instead; see decrementCounts.
+			release.Kept = slices.AppendSeq(release.Kept, sized.Keys(o.hash(i)))
+		}
+	}
+	return release, true
+}
