@@ -127,6 +127,8 @@ func (op *operation) reportNothingDone(f *registry.EventFinish) {
 	case c.All:
 		op.warnf("unpin did nothing: instance %q has no pins in %s", c.Source.Instance,
 			cmp.Or(c.Source.Location, "any location"))
+	case c.PinID != "":
+		op.warnf("unpin did nothing: instance %q has no such pin in %s", c.Source.Instance, c.Source.Location)
 	case c.Kind != registry.CommandClear && op.prompt.Len() == 0:
 		op.warnf(`%s did nothing: the request has no "tokens"`, c.Kind)
 	case c.Kind == registry.CommandUnpin:

@@ -25,6 +25,10 @@ type Pin struct {
 	// Remaining is the time until it expires. The engine measures it, so no two clocks are compared.
 	Remaining time.Duration
 	Ranks     []int64 // the workers that have the pin, in ascending order
+	// ID names the pin for Command.PinID, and PromptTokens is the length of its whole prompt. Both are missing if the
+	// engine's plugin is too old.
+	ID           string
+	PromptTokens int64
 
 	prompt string // its digest
 }
@@ -76,6 +80,9 @@ func (e *Executor) pinsOf(ctx context.Context, w registry.WorkerInfo) (pins []Pi
 			for _, listed := range page.Pins {
 				pin := Pin{Location: location, EventID: strings.TrimPrefix(listed.CommandID, idPrefix),
 					Tokens: listed.Tokens, Ranks: []int64{w.Worker}, prompt: listed.Prompt}
+				if listed.Length > 0 {
+					pin.ID, pin.PromptTokens = listed.Prompt, listed.Length
+				}
 				if listed.TTL != nil {
 					pin.Expires = true
 					pin.Remaining = time.Duration(*listed.TTL * float64(time.Second))

@@ -25,6 +25,9 @@ type Pin struct {
 	NumTokens int64    `json:"num_tokens"`
 	ExpiresIn *float64 `json:"expires_in_seconds"` // nil if the pin does not expire
 	Workers   []int64  `json:"worker_ids"`
+	// These two need version 0.17 of the plugin.
+	ID           string `json:"pin_id,omitempty"`
+	PromptTokens int64  `json:"prompt_tokens,omitempty"`
 }
 
 // The default and the maximum of the limit parameter of GET /pins.
@@ -74,35 +77,52 @@ func (s *Server) pins(w http.ResponseWriter, r *http.Request) error {
 }
 
 func pinOf(p executor.Pin) Pin {
-	pin := Pin{EventID: p.EventID, Location: p.Location, NumTokens: p.Tokens, Workers: p.Ranks}
+	pin := Pin{
+		EventID: p.EventID, Location: p.Location, NumTokens: p.Tokens, Workers: p.Ranks,
+		ID: p.ID, PromptTokens: p.PromptTokens,
+	}
 	if p.Expires {
 		pin.ExpiresIn = new(math.Round(p.Remaining.Seconds()*1000) / 1000)
 	}
 	return pin
 }
 
-// checkUnpinFields checks that the body of an unpin selects either one prompt or all pins.
+// checkUnpinFields checks that the body of an unpin selects either one prompt, one pin ID or all pins.
 func checkUnpinFields(vs rest.Values) error {
-	if !vs["all"].Boolean {
-		var faults rest.Faults
-		for _, name := range []string{"location", "tokens"} {
-			if !vs[name].Present {
-				faults = slices.Concat(faults, missing("body", name))
-			}
+	switch {
+	case vs["all"].Boolean:
+		return checkNoPrompt(vs, "all", "releases every pin", "pin_id")
+	case vs["pin_id"].Present:
+		if err := checkNoPrompt(vs, "pin_id", "names the pin"); err != nil {
+			return err
 		}
-		if len(faults) > 0 {
-			return faults
-		}
-		return nil
+		return requireFields(vs, "location")
 	}
-	// An engine does not know the scopes of its pins, so it would release those of other tenants too.
-	for _, name := range append(scopeFields.Names(), "tokens") {
+	return requireFields(vs, "location", "tokens")
+}
+
+func requireFields(vs rest.Values, names ...string) error {
+	var faults rest.Faults
+	for _, name := range names {
+		if !vs[name].Present {
+			faults = slices.Concat(faults, missing("body", name))
+		}
+	}
+	if len(faults) > 0 {
+		return faults
+	}
+	return nil
+}
+
+// checkNoPrompt rejects a prompt, a scope and the other fields beside a selector. An engine does not know the scopes of
+// its pins, so it would release those of other tenants too.
+func checkNoPrompt(vs rest.Values, selector, effect string, others ...string) error {
+	for _, name := range slices.Concat(scopeFields.Names(), []string{"tokens"}, others) {
 		v := vs[name]
 		namesPrompt := name == "tokens" && v.Present
-		namesScope := v.Str != "" || len(v.Texts) > 0
-		if namesPrompt || namesScope {
-			return rest.Faults{{Type: "value_error", Loc: []any{"body", "all"}, Input: vs["all"].Raw,
-				Msg: "Value error, all releases every pin, so it cannot be combined with " + name}}
+		if namesPrompt || v.Str != "" || len(v.Texts) > 0 {
+			return rest.Faults{{Type: "value_error", Loc: []any{"body", selector}, Input: vs[selector].Raw,
+				Msg: "Value error, " + selector + " " + effect + ", so it cannot be combined with " + name}}
 		}
 	}
 	return nil

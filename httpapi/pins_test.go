@@ -63,6 +63,10 @@ func TestUnpin_SelectsAPromptOrAllPins(t *testing.T) {
 	} {
 		unpin(`"all":true,`+selector, 422, "cannot be combined")
 	}
+	unpin(`"pin_id":"0a"`, 422, `["body","location"]`)
+	unpin(`"pin_id":"0a","all":true`, 422, "cannot be combined")
+	unpin(`"pin_id":"0a","location":"local_cpu","cache_salt":"t"`, 422, "cannot be combined")
+	unpin(`"pin_id":"","location":"local_cpu"`, 422, `["body","pin_id"]`)
 	wantEqual(t, "refused commands that were executed", len(got), 0)
 
 	unpin(`"all":true`, 200, "")

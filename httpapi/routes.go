@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math"
 	"net/http"
+	"regexp"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/executor"
@@ -153,15 +154,17 @@ var (
 			"aliases of LocalCPUBackend, LocalDiskBackend, RemoteBackend and P2PBackend."}
 )
 
-// bodyUnpin: checkUnpinFields requires location and tokens unless all is set.
+// bodyUnpin: checkUnpinFields requires location unless all is set, and one of tokens, pin_id and all.
 var bodyUnpin = slices.Concat(rest.Schema{
 	fieldInstance,
 	{Name: "location", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "The location of the pin: local_cpu or local_disk. With all, the default is both."},
-	{Name: "tokens", Kind: rest.KindInts, Doc: tokensDoc + " Required unless all is set.", Shape: rest.Int64s},
+	{Name: "tokens", Kind: rest.KindInts, Doc: tokensDoc + " Required without all and pin_id.", Shape: rest.Int64s},
 	fieldEventID,
 	{Name: "all", Kind: rest.KindBool, Nullable: true,
 		Doc: "Release the pins of all prompts and tenants. num_tokens is then the sum of their lengths."},
+	{Name: "pin_id", Kind: rest.KindString, Nullable: true, Pattern: regexp.MustCompile(`^[0-9a-f]{1,64}$`),
+		Doc: "Release the pin that GET /pins lists with this ID, instead of naming its prompt."},
 	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Check: rejectTTL}, // A client may reuse a pin's body.
 	rest.Closed, // With all, an ignored field would release the pins that it was meant to spare.
 }, scopeFields)

@@ -188,13 +188,20 @@ func TestPage_EnginePins(t *testing.T) {
 	c := StartCluster(t, 1, ClusterOptions{})
 	c.awaitLevel(registry.NewestLevel)
 	r := c.Leader()
-	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.Current}).Store(prompt(0))
+	a := engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.Current})
+	a.Store(prompt(0))
+	send(t, "POST", r.URL("/pin"), jsonMap{"instance_id": "a", "location": "local_cpu", "tokens": tokenRange(0, 600),
+		"event_id": "chat"})
 	send(t, "POST", r.URL("/pin"), jsonMap{"instance_id": "a", "location": "local_cpu", "tokens": prompt(0),
 		"ttl_seconds": 86400, "event_id": "<b>handbook"})
 
 	p := b.Open(r.URL("/#/engines/a"), 1440, 900)
-	awaitRow(p, "^<b>handbook CPU 0 256 in 24 h")
+	awaitRow(p, "^chat CPU 0 256 of 600 never")
 	checkLayout(p)
+	chooseAction(p, "chat", "Unpin")
+	confirmAction(p, "Unpinned 256 tokens")
+	p.Await(`!text(".view").includes("chat")`)
+	awaitRow(p, "^<b>handbook CPU 0 256 of 256 in 24 h")
 	p.Click("button", "Unpin all")
 	confirmAction(p, "Unpinned 256 tokens")
 	awaitText(p, ".empty", "No pins")

@@ -172,6 +172,15 @@ class PinsTest(unittest.TestCase):
         page = self.command(f"{CPU};list=").kvctrl_pins
         self.assertLess(len(page.encode()), 2**20 - 1000)
 
+    def test_releases_a_listed_pin_by_its_digest(self) -> None:
+        self.pin("ab?c")
+        self.pin("a")
+        listed = next(pin for pin in self.page()["pins"] if pin["id"] == "ab?c")
+        self.assertEqual((listed["tokens"], listed["length"]), (2, 4))
+        for location, released in (DISK, 0), (CPU, 2), (CPU, 0):
+            self.assertEqual(self.command(f"{location};unpin={listed['prompt']}").num_tokens, released)
+        self.assertEqual(self.memory.held(), "a")
+
     def test_releases_all_pins(self) -> None:
         for location in CPU, "":
             with self.subTest(location=location):

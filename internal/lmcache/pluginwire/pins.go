@@ -49,6 +49,8 @@ type ListedPin struct {
 	Tokens    int64  `json:"tokens"` // the length of the pinned prefix
 	// TTL is the number of seconds that are left on the engine's clock, or nil if the pin does not expire.
 	TTL *float64 `json:"ttl"`
+	// Length is that of the whole prompt. It is 0 before version 0.17 of the plugin.
+	Length int64 `json:"length"`
 }
 
 // ParsePinPage decodes and validates the response to a ListPins.
@@ -67,7 +69,7 @@ func ParsePinPage(text string, request ListPins) (page PinPage, err error) {
 		switch {
 		case pin.Prompt <= previous:
 			return page, errors.New("the pins are out of order")
-		case pin.Tokens < 0 || pin.TTL != nil && (*pin.TTL < 0 || *pin.TTL > maxTTLSeconds):
+		case min(pin.Tokens, pin.Length) < 0 || pin.TTL != nil && (*pin.TTL < 0 || *pin.TTL > maxTTLSeconds):
 			return page, errors.New("a pin's length or TTL is out of range")
 		}
 		previous = pin.Prompt

@@ -31,6 +31,8 @@ type Pin struct {
 	Location string
 	TTL      time.Duration // 0 if the pin does not expire
 	Release  bool          // ends the prompt's pin instead
+	// ReleaseID ends the pin whose ListedPin.Prompt it is. Only a plugin that lists the Length of a pin can do that.
+	ReleaseID string
 	// ReleaseAll ends all pins in the location, or in all locations if it is empty.
 	ReleaseAll bool
 	// Clear removes the prompt's unpinned chunks instead. A ClearWorkerMsg cannot do that, because LMCache ignores its
@@ -47,6 +49,8 @@ func (p Pin) String() string {
 		return p.Location + clearSuffix
 	case p.ReleaseAll:
 		return p.Location + releaseAllSuffix
+	case p.ReleaseID != "":
+		return p.Location + releaseSuffix + "=" + p.ReleaseID
 	case p.Release:
 		return p.Location + releaseSuffix
 	case p.TTL > 0:
@@ -62,6 +66,9 @@ func ParsePin(field string) Pin {
 	}
 	if location, ok := strings.CutSuffix(field, releaseAllSuffix); ok {
 		return Pin{Location: location, ReleaseAll: true}
+	}
+	if location, id, ok := strings.Cut(field, releaseSuffix+"="); ok {
+		return Pin{Location: location, ReleaseID: id}
 	}
 	if location, ok := strings.CutSuffix(field, releaseSuffix); ok {
 		return Pin{Location: location, Release: true}

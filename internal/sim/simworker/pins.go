@@ -14,6 +14,7 @@ type pinSet map[lmcache.Key]promptPin
 type promptPin struct {
 	commandID string
 	prompt    string    // its pluginwire.PromptDigest
+	length    int64     // of the prompt
 	expiry    time.Time // The zero time means never.
 }
 
@@ -40,6 +41,11 @@ func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 		if request, ok := pluginwire.ParseListPins(m.Location); ok {
 			return w.listPins(request)
 		}
+		if pin.ReleaseID != "" {
+			keys := w.store.pinned(pin.Location)[pin.ReleaseID].keys
+			w.store.endPin(pin.Location, pin.ReleaseID, keys)
+			return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(keys)}
+		}
 		if pin.ReleaseAll {
 			return w.unpinAll(pin.Location)
 		}
@@ -51,7 +57,8 @@ func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 	case pin.Release:
 		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.unpin(pin.Location, keys))}
 	}
-	added := promptPin{commandID: m.WorkerEventID, prompt: pluginwire.PromptDigest(toTokenIDs(m.Tokens))}
+	ids := toTokenIDs(m.Tokens)
+	added := promptPin{commandID: m.WorkerEventID, prompt: pluginwire.PromptDigest(ids), length: int64(len(ids))}
 	if pin.TTL > 0 {
 		added.expiry = time.Now().Add(pin.TTL)
 	}

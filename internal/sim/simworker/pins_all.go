@@ -2,7 +2,6 @@ package simworker
 
 import (
 	"encoding/json"
-	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -24,7 +23,7 @@ func (w *Worker) listPins(request pluginwire.ListPins) lmcache.Message {
 			break
 		}
 		p := prompts[name]
-		listed := pluginwire.ListedPin{Prompt: name, CommandID: p.commandID, Tokens: w.tokens(p.keys)}
+		listed := pluginwire.ListedPin{Prompt: name, CommandID: p.commandID, Tokens: w.tokens(p.keys), Length: p.length}
 		if !p.expiry.IsZero() {
 			listed.TTL = new(max(time.Until(p.expiry).Seconds(), 0))
 		}
@@ -68,10 +67,9 @@ func (s *store) pinned(location string) map[string]pinnedPrompt {
 		return prompts
 	}
 	for key, e := range cache.chunks {
-		for prompt, pin := range e.Value.(*chunk).pins {
+		for _, pin := range e.Value.(*chunk).pins {
 			if pin.isActive() {
-				name := fmt.Sprintf("%016x", uint64(prompt))
-				prompts[name] = pinnedPrompt{pin, append(prompts[name].keys, key)}
+				prompts[pin.prompt] = pinnedPrompt{pin, append(prompts[pin.prompt].keys, key)}
 			}
 		}
 	}

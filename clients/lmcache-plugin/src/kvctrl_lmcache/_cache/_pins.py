@@ -3,6 +3,7 @@
 LocalCPUBackend             pins the prompt
 LocalCPUBackend;ttl=90.5    pins it for that many seconds
 LocalCPUBackend;unpin       releases its pin
+LocalCPUBackend;unpin=NAME  releases the pin of the prompt with that digest
 LocalCPUBackend;unpin-all   releases all pins of the cache, or of both caches if the location is empty
 LocalCPUBackend;list=AFTER  lists the pins whose prompt digests sort after AFTER, one page at a time
 """
@@ -47,6 +48,7 @@ class Removal(int):
 @dataclass(eq=False)
 class _Pin:
     name: str  # its prompt's digest
+    length: int  # of its whole prompt
     command_id: str  # of the command that has made or last repeated it
     chunks: list[tuple[int, Hold]]  # with the length of the prefix that each completes
     timer: TimerHandle | None
@@ -71,7 +73,7 @@ class Pins:
         """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
         name = digest(prompt)
         with self._lock:
-            pin, is_limited = _Pin(name, command_id[:MAX_COMMAND_ID], [], None), False
+            pin, is_limited = _Pin(name, len(prompt), command_id[:MAX_COMMAND_ID], [], None), False
             for length, hold in chunks:
                 if hold is None:
                     break
@@ -130,7 +132,7 @@ class Pins:
         pin = self._pins[name]
         # kvctrl gets the time that is left, because its clock may differ from ours.
         remaining = None if pin.timer is None else round(max(pin.timer.when() - self._loop.time(), 0), 3)
-        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "ttl": remaining}
+        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "length": pin.length, "ttl": remaining}
 
     def _remove(self, name: str) -> int:
         pin = self._pins.pop(name, None)
@@ -162,6 +164,8 @@ def run(engine: Engine, prompt: Tokens, target: str, command_id: str) -> Respons
         return None
     if option == UNPIN:
         return Response(sum(pins.unpin(prompt) for pins in _existing(engine, location)))
+    if option.startswith(UNPIN + "="):
+        return Response(sum(pins.end(option.partition("=")[2]) for pins in _existing(engine, location)))
     if option == UNPIN_ALL:
         return Response(sum(pins.unpin_all() for pins in _existing(engine, location)))
     if option.startswith(LIST):

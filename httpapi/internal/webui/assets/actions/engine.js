@@ -82,6 +82,16 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   ].filter(Boolean);
 }
 
+// pinActions takes the ID of an engine, and one of its pins from GET /pins.
+export const pinActions = (id, {pin_id: pinId, location, num_tokens: tokens}) => [{
+  name: "Unpin", confirm: "Unpin", unavailable: !pinId,
+  describe: () => pinId ? `Releases this pin of ${plural(tokens, "token")} in ${location}. Its chunks stay cached `
+    + "until they are evicted, and other prompts keep their pins."
+    : "This needs version 0.17 of the plugin kvctrl-lmcache. Look up the prompt to release its pin.",
+  request: () => ({path: "/unpin", body: {instance_id: id, location, pin_id: pinId}}),
+  ...tokenResult("Unpinned"),
+}];
+
 // enginePromptActions takes the prompt's token IDs, a holder from POST /diagnose, the engines of GET /instances, and
 // the request fields of the prompt's scope.
 export function enginePromptActions(tokens, {instance_id: source, location}, engines, scope = {}) {

@@ -1,9 +1,11 @@
 // The pins of one in-process engine. Only the engine knows them, so each refresh asks it.
 
+import {pinActions} from "../actions/engine.js";
 import {ApiError, get} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {hasPlugin, tierName} from "../lib/engines.js";
 import {duration, number, plural} from "../lib/format.js";
+import {actionsButton} from "./dialog.js";
 import {simpleTable} from "./table.js";
 import {card, dim, emptyState, link} from "./widgets.js";
 
@@ -23,12 +25,13 @@ const columns = [
   {label: "Operation", cell: p => link(p.event_id, "operations", p.event_id)},
   {label: "Location", value: p => tierName(p.location)},
   {label: "Workers", value: p => p.worker_ids.join(", ")},
-  {label: "Tokens", numeric: true, cell: p => number(p.num_tokens)},
+  {label: "Tokens", numeric: true,
+    cell: p => number(p.num_tokens) + (p.prompt_tokens ? " of " + number(p.prompt_tokens) : "")},
   {label: "Expires", numeric: true,
     cell: p => p.expires_in_seconds === null ? dim("never") : "in " + duration(p.expires_in_seconds)},
 ];
 
-export function pinsCard({unknown, total, pins}) {
+export function pinsCard({unknown, instance_id: id, total, pins}) {
   if (unknown) return card("Pins", null, emptyState("The pins are unknown", unknown));
   if (!total) {
     return card("Pins", null, emptyState("No pins", link("Look up a prompt", "lookup"), " to pin it."));
@@ -36,6 +39,8 @@ export function pinsCard({unknown, total, pins}) {
   const count = total > pins.length
     ? [`${number(pins.length)} of ${plural(total, "pin")}; `, el("code", "kvctrld pins"), " lists the others"]
     : plural(total, "pin");
-  return card("Pins", dim(count),
-    simpleTable({label: "Pins", columns, rows: pins, keyOf: p => `${p.location}/${p.worker_ids}/${p.event_id}`}));
+  return card("Pins", dim(count), simpleTable({
+    label: "Pins", columns, rows: pins, keyOf: p => `${p.location}/${p.worker_ids}/${p.event_id}`,
+    actions: p => actionsButton(`Pin ${p.event_id} on ${id}`, () => pinActions(id, p)),
+  }));
 }
