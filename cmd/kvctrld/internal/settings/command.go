@@ -30,7 +30,7 @@ type Command struct {
 var Serve = Command{
 	Name:          "serve",
 	servesEngines: true,
-	CommonFlags: []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr",
+	CommonFlags: []string{"config", "data-dir", "join", "peer-addr",
 		"advertise-host", "coordinator-port", "auth-file", "tls-cert", "tls-key"},
 	lmcacheFlags: []string{"config", "host", "port", "monitor-ports", "monitor-port",
 		"health-check-interval", "lmcache-worker-timeout"},
