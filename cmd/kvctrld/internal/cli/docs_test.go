@@ -38,6 +38,7 @@ var otherProgramsFlags = []string{
 	max-instance-failover-reroute-attempts session-key kv-aware-threshold dynamic-config-json dynamic-config-yaml`,
 	// vLLM's flags that affect the engine plugin
 	`attention-backend enable-eplb mm-processor-cache-gb language-model-only max-model-len mm-processor-kwargs
+	enable-sleep-mode
 	no-enable-prefix-caching nnodes node-rank master-addr headless`,
 	// vLLM and Valkey
 	`dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy`,
