@@ -29,9 +29,9 @@ func DescribeDrop(drop reports.Drop, fleet hitrate.EngineFigures) problem.Findin
 		cause = "restarts: engines have started with empty caches, or stopped (" + engines + ")"
 		advice = "no action needed if that was intended: the rate recovers as the caches fill"
 	case reports.NewPrompts:
-		cause = "new prompts: the engines have never held what they compute"
-		advice = "more room would not help. If prompts should repeat, check that their beginning has not changed, " +
-			"and that the router sends a conversation to the same engine"
+		cause = "new prompts: engines compute more tokens that they have never held"
+		advice = "if prompts should repeat, check that their beginning has not changed, and that the router sends a " +
+			"conversation to the same engine. More room would save only what is lost to evictions"
 	}
 	return problem.HitRateDropped.Newf("the served hit rate has fallen from %.1f%% to %.1f%% in %s, probably "+
 		"because of %s", 100*drop.From, 100*drop.To, replica.Ago(drop.Ago), cause).WithAdvice(advice)

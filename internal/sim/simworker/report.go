@@ -9,17 +9,20 @@ import (
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
+// An evictionLog remembers at least this many chunks, and at most twice as many.
+const rememberedEvictions = 5000
+
 // evictionLog counts the chunks that a store has evicted to make room, and remembers the latest.
 type evictionLog struct {
 	count, ageMs  uint64
 	recent, older map[lmcache.Key]bool
 }
 
-// add records an eviction. The log remembers at least limit chunks, and at most twice as many.
-func (l *evictionLog) add(c *chunk, limit int) {
+// add records an eviction.
+func (l *evictionLog) add(c *chunk) {
 	l.count++
 	l.ageMs += uint64(time.Since(c.used).Milliseconds())
-	if l.recent == nil || len(l.recent) >= limit {
+	if l.recent == nil || len(l.recent) >= rememberedEvictions {
 		l.recent, l.older = map[lmcache.Key]bool{}, l.recent
 	}
 	l.recent[c.key] = true

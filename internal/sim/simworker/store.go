@@ -86,7 +86,7 @@ func (s *store) evictOne(location string, cache *lruCache) bool {
 	for e := cache.used.Back(); e != nil; e = e.Prev() {
 		if c := e.Value.(*chunk); !c.pins.isActive() && !s.keep[c.key] {
 			s.drop(location, cache, e)
-			s.evictions.add(c, s.capacity)
+			s.evictions.add(c)
 			return true
 		}
 	}
