@@ -140,7 +140,7 @@ for n in 1 2 3; do
 	wait_for "the simulated engines" finds "http://$net.$n:$rest" sim-0
 	wait_for "lmcache_instance_1" finds "http://$net.$n:$rest" lmcache_instance_1 1,2,3,4
 done
-measured() { "$kvctrld" status --addr "$mp_urls" | grep -q '^Served hit rate .*%'; }
+measured() { "$kvctrld" status --addr "$mp_urls" | grep -q '^Served hit rate (.*%'; }
 if has_mp; then
 	for n in 1 2 3; do wait_for "the simulated MP servers" finds "http://$net.$n:$mp" mp-0; done
 	wait_for "the first hit rate" measured

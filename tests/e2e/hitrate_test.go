@@ -109,6 +109,7 @@ func TestHitRate_OfEnginesIsOnEveryReplica(t *testing.T) {
 	_, followers := c.Roles()
 	simulateOverfullEngines(t, followers[0])
 	awaitEngineHitRate(t, followers[1])
+	followers[1].Kill()
 	followers[1].Restart()
 	awaitEngineHitRate(t, followers[1])
 	awaitCLI(t, followers[1].URL(""), 0,

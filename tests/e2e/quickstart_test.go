@@ -103,7 +103,7 @@ func TestQuickStart(t *testing.T) {
 		d := startReadmeDemo(t, network(0))
 		d.await(healthy)
 		output, err := d.bash("exec 2>&1; bin/kvctrld status && bin/kvctrld lookup --tokens 0..1023").Output()
-		if err != nil || regexp.MustCompile(`MP |mp-0|hit rate|:9300`).Match(output) {
+		if err != nil || regexp.MustCompile(`MP |mp-0|recomputed|:9300`).Match(output) {
 			t.Errorf("got %v and\n%s\nwant the controller alone", err, output)
 		}
 		d.follow(readme)
