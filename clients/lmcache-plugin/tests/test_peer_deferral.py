@@ -84,6 +84,16 @@ class DeferralTest(unittest.TestCase):
             waiting = [*reading, new] if self.start(new := request(str(step))) else reading
         self.assertEqual(len(waiting), _deferral.MAX_DEFERRED)
 
+    def test_scheduler_passes_over_a_request_only_while_it_waits(self) -> None:
+        def is_ready(each: Any) -> bool:
+            return _deferral.skip_waiting(lambda *_: True, mock.Mock(), each)
+
+        self.start(deferred := request())
+        self.ranks = [{_deferral.READING: ["r"]}]
+        self.assertEqual((is_ready(deferred), is_ready(request("other"))), (False, True))
+        self.ranks = [{}]
+        self.assertEqual((is_ready(deferred), self.deferrals.is_waiting(deferred), self.polls.call_count), (True, False, 2))
+
     def test_wait_ends_at_the_timeout(self) -> None:
         self.start(deferred := request())
         self.clock.monotonic.return_value += TIMEOUT_SECONDS

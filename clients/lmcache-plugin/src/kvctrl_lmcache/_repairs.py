@@ -189,6 +189,8 @@ REPAIRS = (
     Repair(CONNECTOR, "Not a bug: the ranks tell the scheduler of lossy chunks and of their reads from peers",
            Wrap("ZmqRouterServerTransport.send_response", "_cache._notes.send_notes"),
            Wrap("ZmqReqRepClientTransport.send_and_recv_all", "_cache._notes.receive_notes")),
+    Repair(CONNECTOR, "Each request that waits for a read from a peer slows every step",
+           Wrap("Scheduler._handle_blocked_waiting_request", "_peers._deferral.skip_waiting")),
     Repair(CONNECTOR, "The worker is closed last, or with vLLM's own connector not at all, so it does not deregister",
            Wrap("LMCacheConnectorV1Impl.shutdown", "_worker._departure.shutdown"),
            Wrap("LMCacheConnectorV1.shutdown", "_worker._departure.shutdown_vllm_connector")),

@@ -6,12 +6,13 @@ Both messages carry a parameter that no client can set, because LMCache passes o
 
 import json
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 from weakref import WeakKeyDictionary
 
 from .._cache import _notes
-from .._lmcache import Connector, RankClient, Request, Tokens
+from .._lmcache import Connector, RankClient, Request, Scheduler, Tokens
 from . import _setting
 
 READ, POLL = "kvctrl.read", "kvctrl.poll"  # the parameters of a lookup that may start a read, and of a poll
@@ -19,9 +20,12 @@ READING, DELIVERED = "reading", "delivered"  # the notes of a rank, which list r
 SKIP_SAVE = "lmcache.skip_save"
 MAX_DEFERRED = 16  # vLLM examines each in every step. Further requests do without peers.
 
+_POLL_MESSAGE = [[], [], "", json.dumps({POLL: True})]  # a lookup without hashes or a request
+
 
 @dataclass
 class _Wait:
+    deferrals: "Deferrals"
     deadline: float
     is_reading: bool = True
     has_delivered: bool = False  # on any rank
@@ -55,12 +59,12 @@ class Deferrals:
         """Reports whether the lookup with these notes has started a read on any rank."""
         if not any(READING in rank for rank in notes):
             return False
-        wait = _Wait(time.monotonic() + self._config.lookup_timeout_ms / 1000, asked_at=self._polls)
+        wait = _Wait(self, time.monotonic() + self._config.lookup_timeout_ms / 1000, asked_at=self._polls)
         request.kvctrl_wait = self._reading[request.request_id] = wait
         return True
 
     def is_waiting(self, request: Request) -> bool:
-        """Call it once per step. At the end of a wait, it has LMCache look the request up again, unless nothing has arrived."""
+        """Call it once per step for as long as it returns True. At the end of a wait, LMCache looks again if anything may have arrived."""
         wait: _Wait | None = getattr(request, "kvctrl_wait", None)
         if wait is None:
             return False
@@ -79,7 +83,7 @@ class Deferrals:
     def _poll(self) -> None:
         self._polls += 1
         with _notes.collecting() as notes:
-            self._client.transport.send_and_recv_all([[], [], "", json.dumps({POLL: True})])
+            self._client.transport.send_and_recv_all(_POLL_MESSAGE)
         reading, delivered = ({name for rank in notes for name in rank.get(kind, ())} for kind in (READING, DELIVERED))
         for name, wait in self._reading.items():
             wait.is_reading = name in reading
@@ -100,6 +104,12 @@ class Deferrals:
     def _would_store(self, request: Request) -> bool:
         limit = self._config.priority_limit
         return self._engine_stores and (limit is None or request.priority <= limit) and not (request.kv_transfer_params or {}).get(SKIP_SAVE)
+
+
+def skip_waiting(original: Callable[..., bool], scheduler: Scheduler, request: Request) -> bool:
+    """Reports whether a request may be scheduled. vLLM would otherwise search its own cache for it in every step, before it asks LMCache."""
+    wait: _Wait | None = getattr(request, "kvctrl_wait", None)
+    return not (wait and wait.deferrals.is_waiting(request)) and original(scheduler, request)
 
 
 def _ignores_hits(request: Request) -> bool:
