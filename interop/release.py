@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from processes import CannotHave
 
 BASE = "0.5.7.post1"
+IN_PROCESS = {"0.6.0": "0.1.0rc5"}  # the version of lmcache_inprocess, for the releases that lack that mode
 NIXL = ("nixl==1.5.2", "nixl-cu13==1.5.1")  # what engines and MP servers read from each other with; it works without CUDA
 NIXL_DIRECTORY = NIXL[0].replace("==", "-")
 SLEEPING_NIXL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "inside", "sleeping_nixl")  # for programs without the plugin
@@ -18,6 +19,10 @@ GLIDE = "valkey-glide-sync==2.6.0"
 FREE_GB_NEEDED = 9  # 6.2 GB installed; the rest is for unpacking
 INSTALL_SECONDS = 1800
 UV = "uv==0.14.1"
+
+
+class NotInstallable(CannotHave):
+    """The package index cannot provide a package."""
 
 
 class Release:
@@ -93,7 +98,8 @@ def prepare(version: str, venv: str) -> Release:
     packages = None
     if version != BASE:
         packages = os.path.join(os.path.dirname(venv), f"lmcache-{version}")
-        _install_beside(venv, packages, f"lmcache=={version}")
+        in_process = [f"lmcache_inprocess=={IN_PROCESS[version]}"] if version in IN_PROCESS else []
+        _install_beside(venv, packages, *in_process, f"lmcache=={version}")
     return Release(version, venv, packages)
 
 
@@ -189,4 +195,4 @@ def _install(venv: str, *args: str) -> None:
     except subprocess.TimeoutExpired:
         raise CannotHave(f"{args[-1]} was not installed within {INSTALL_SECONDS} s") from None
     if done.returncode:
-        raise CannotHave(f"cannot install {args[-1]} (is the package index reachable?):\n{done.stderr.strip()}")
+        raise NotInstallable(f"cannot install {args[-1]} (is the package index reachable?):\n{done.stderr.strip()}")

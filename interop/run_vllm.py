@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import namespace
+import release
 from acceptance.pages import PageError
 from acceptance.shell import CommandFailed
 from processes import CannotHave, GaveUp
@@ -68,7 +69,7 @@ def main() -> int:
                 run.test(pair, install.prepare(vllm, pair, run.directory), parts)
             except CannotHave as error:
                 print(f"interop-vllm: not tested: {error}", file=sys.stderr)
-                run.is_incomplete = True
+                run.omit(pair, is_allowed=pair.is_optional and isinstance(error, release.NotInstallable))
     return run.finish()
 
 
@@ -92,7 +93,7 @@ class Run:
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.directory = tempfile.mkdtemp(prefix="kvctrl-vllm-")
-        self.is_incomplete = False
+        self._is_incomplete = False
         self._args = args
         self._results: list[tuple[str, str]] = []  # the verdict and the title of each part
 
@@ -116,6 +117,10 @@ class Run:
                 print(f"  FAILED: {error}", flush=True)
                 self._results.append(("FAILED", title))
 
+    def omit(self, pair: Pair, is_allowed: bool) -> None:
+        self._results.append(("not run", f"the pair {pair.name}, which could not be set up"))
+        self._is_incomplete |= not is_allowed
+
     def finish(self) -> int:
         """Prints the results, and returns the exit code."""
         print()
@@ -128,7 +133,7 @@ class Run:
             shutil.rmtree(self.directory)
         if has_failed:
             return 1
-        return EXIT_NOT_TESTED if self.is_incomplete else 0
+        return EXIT_NOT_TESTED if self._is_incomplete else 0
 
     def _skip(self, title: str) -> None:
         """Records a part that lacks a prerequisite. With REQUIRE_TOOLS=1, as in CI, that is a failure."""

@@ -35,6 +35,7 @@ jobs:
         include:
           - {stages: interop-vllm, pair: "0.32"}
           - {stages: interop-vllm, pair: "0.33"}
+          - {stages: interop-vllm, pair: "0.33-lmcache-0.6"}
           - {stages: interop-vllm, pair: "0.36"}
     runs-on: ubuntu-24.04
     # The stages have shorter limits of their own, which say what hung.

@@ -14,7 +14,7 @@ from in_process.stand import CPU, Stand
 from in_process.steps import DISK
 from processes import wait_until
 
-PLUGIN_RELEASES = ("0.5.6", "0.5.7.post1")
+PLUGIN_RELEASES = ("0.5.6", "0.5.7.post1", "0.6.0")
 CACHE_CHUNKS = 16
 
 Prompt = tuple[int, int]  # the tokens [start, end)

@@ -14,11 +14,11 @@ from types import SimpleNamespace
 from unittest import mock
 
 import lmcache_cpu_connector
+import lmcache_names
 import torch
 from lmcache import device_ops
 from lmcache.integration.vllm.utils import translate_vllm_kv_cache_layout
 from lmcache.utils import EngineType
-from lmcache.v1.memory_management import MemoryFormat
 from lmcache_cpu_connector import in_process_module
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
@@ -26,6 +26,8 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 from kvctrl_lmcache import _upstream
 from kvctrl_lmcache._gpu import _self_test
 from kvctrl_lmcache._repairs import REPAIRS
+
+MemoryFormat = lmcache_names.memory_management().MemoryFormat
 
 SEED = int(os.environ.get("SEED", 1))
 CHUNK_TOKENS = 256

@@ -12,12 +12,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import lmcache_cpu_server
+import lmcache_names
 import torch
 from lmcache import lmcache_native
 from lmcache.integration.vllm.kv_cache_group_edits import apply_kv_cache_group_edits
 from lmcache.integration.vllm.kv_cache_groups import create_engine_group_infos_from_vllm
 from lmcache.integration.vllm.utils import translate_vllm_kv_cache_layout
-from lmcache.v1.gpu_connector.kv_format.contiguity import attempt_permute_to_contiguous_view
 from lmcache.v1.multiprocess.object_group_transfer import downsample_and_stage_block_ids, transfer_kv_per_object_group
 from lmcache.v1.platform.devices.cpu.cache_context import CPUCacheContext
 from vllm.v1 import kv_cache_interface as vllm
@@ -62,7 +62,7 @@ class Cache:
         hints = {"kv_layout": translate_vllm_kv_cache_layout(layout)}
         layers = apply_kv_cache_group_edits(config, layers, layout_hints=hints)
         # CUDA IPC passes a tensor with its dimensions in the order of its memory.
-        handles = [SimpleNamespace(to_tensor=lambda layer=layer: attempt_permute_to_contiguous_view(layer))
+        handles = [SimpleNamespace(to_tensor=lambda layer=layer: lmcache_names.contiguity().attempt_permute_to_contiguous_view(layer))
                    for layer in layers.values()]
         groups = create_engine_group_infos_from_vllm(config, layers, layout_hints=hints)
         self._context = CPUCacheContext(handles, CHUNK_TOKENS, hints, groups)

@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import gc
 import importlib
+import importlib.util
 import json
 import multiprocessing
 import os
@@ -20,14 +21,15 @@ import sys
 
 ENTRY_POINTS = {"vllm": "vllm.entrypoints.cli.main", "lmcache": "lmcache.cli.main"}
 PRELOADED = ("vllm.entrypoints.cli.serve", "vllm.v1.worker.cpu_worker", "vllm.model_executor.models.llama",
-             "lmcache.integration.vllm.lmcache_connector_v1", *ENTRY_POINTS.values())
+             *ENTRY_POINTS.values())
 MAX_REQUEST_BYTES = 1 << 20
 NETWORK = "/proc/self/ns/net"
 
 
 def serve(path: str) -> None:
     with contextlib.redirect_stdout(sys.stderr):
-        for module in PRELOADED:
+        in_process = "lmcache.inprocess" if importlib.util.find_spec("lmcache.inprocess") else "lmcache"  # moved in 0.5.7
+        for module in *PRELOADED, f"{in_process}.integration.vllm.lmcache_connector_v1":
             importlib.import_module(module)
     gc.freeze()  # Each engine collects garbage eight times while it starts.
     # vLLM's CPU backend would spawn its subprocesses, which would import everything again.

@@ -61,8 +61,8 @@ class Recipe:
         command = words[program:]
         if not has_plugin:
             variables["PYTHONHASHSEED"] = "0"
-        if not has_plugin and release.numbers(lmcache_version) >= (0, 5, 7):
-            command[command.index("--kv-transfer-config") + 1] = json.dumps(self.lmcaches_connector())
+        if not has_plugin and release.numbers(lmcache_version) == (0, 5, 7):
+            command[command.index("--kv-transfer-config") + 1] = json.dumps(self.lmcaches_connector(lmcache_version))
         return variables, [*command, "--port", str(port), *engine_flags(model)]
 
     def connector(self) -> dict[str, Any]:
@@ -72,6 +72,7 @@ class Recipe:
         return dict(json.loads(self._page.block('{"kv_connector": "MultiConnector"', {})))
 
     @staticmethod
-    def lmcaches_connector() -> dict[str, Any]:
+    def lmcaches_connector(lmcache_version: str) -> dict[str, Any]:
         """Returns the configuration that selects LMCache's own connector instead of vLLM's."""
-        return dict(json.loads(Page(UNMODIFIED_PAGE).block('{"kv_connector"', {})))
+        moved = {"lmcache.integration": "lmcache.inprocess.integration"} if release.numbers(lmcache_version) >= (0, 5, 8) else {}
+        return dict(json.loads(Page(UNMODIFIED_PAGE).block('{"kv_connector"', moved)))

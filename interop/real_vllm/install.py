@@ -61,6 +61,8 @@ def prepare(vllm: str | None, pair: Pair, run_dir: str) -> Installation:
         raise CannotHave(f"{kvctrld} does not exist or is not executable")
     paths = [] if vllm else install_packages(os.path.dirname(bin_dir), Recipe().pairs()[pair.vllm, pair.lmcache])
     versions = package_versions(bin_dir, "vllm", "lmcache", "vllm-router", *(["nixl"] if vllm else []))
+    if version := run_setup(bin_dir, "read the package versions", "versions", "lmcache_inprocess")["lmcache_inprocess"]:
+        versions["lmcache_inprocess"] = version
     plugin_path = os.path.join(run_dir, f"kvctrl-lmcache-{pair.name}")
     cache_dir = os.path.join(HOME, f"vllm-cache-{versions['vllm']}")
     os.makedirs(cache_dir, exist_ok=True)
@@ -96,11 +98,11 @@ def prepare(vllm: str | None, pair: Pair, run_dir: str) -> Installation:
 
 def install_packages(venv: str, commands: list[list[str]]) -> list[str]:
     """Installs the packages of the guide's commands, except the plugin, and returns the directories for PYTHONPATH."""
-    nixl = release.NIXL[0]  # All environments share one copy.
+    nixl = release.NIXL[0]  # The environments with this version share one copy.
     for packages in commands:
         release.prepare_environment(venv, (3, 11), ROUTER, *(package for package in packages if package not in (nixl, PLUGIN)))
     if nixl not in commands[-1]:
-        return []  # The tests fail, as a reader's engines would.
+        return [release.SLEEPING_NIXL]  # The pair has another version, or the tests fail as a reader's engines would.
     lmcache = release.Release(release.BASE, venv, None)
     lmcache.add_p2p()
     return lmcache.env()["PYTHONPATH"].split(os.pathsep)

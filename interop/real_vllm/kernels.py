@@ -41,7 +41,11 @@ def _mp_excerpt(cuda: Path) -> str:
     source = (cuda / "mp_mem_kernels.cu").read_text()
     detail = cuda / "mp_mem_kernels_detail.cuh"
     if detail.exists():  # Since 0.5.7, it holds the kernel.
-        header = detail.read_text().replace("#include <cuda_runtime.h>", "")
+        header = re.sub(r"#include <(cuda_runtime|c10/.*)\.h>", "", detail.read_text())
+        if "launch_multi_layer_block_transfer" in header:  # Since 0.6.0, it launches it too, with types that only CUDA's syntax deduces.
+            header = header.replace("kernel<ScalarType, DIRECTION, FORMAT>", "kernel<ScalarType, DIRECTION, FORMAT, ObjectPtrs, ObjectOffset>")
+            kernel = between(source, "\nnamespace {", "\n}\n")
+            return "\n".join([header, kernel, "}}", between(source, "\nvoid multi_layer_block_kv_transfer(", "\n}\n"), "}"])
     else:
         declarations = (cuda / "mp_mem_kernels.cuh").read_text()
         header = between(declarations, "template <typename ScalarType>\nstruct MemoryObj4", "};") + "};"

@@ -6,9 +6,9 @@ from contextlib import AbstractContextManager, suppress
 
 from processes import wait_until
 from real_vllm import traffic
-from real_vllm.client import ServerError, call, metric_sum
+from real_vllm.client import ServerError, metric_sum
 from real_vllm.model import ENGINE_CACHE_TOKENS
-from real_vllm.mp_fixture import COORDINATOR_URL, MPFixture
+from real_vllm.mp_fixture import MPFixture
 from real_vllm.mp_recipe import NODES
 from real_vllm.outputs import CONCURRENCY, SUFFIX, CheckFailed, Engine, OutputChecker, Prompt, eventually, expect, must_fail
 
@@ -36,7 +36,8 @@ class MPTest:
         self._run(self.crowd)
         if self._fixture.is_supported_pair:
             self._run(self.abort_during_load)
-            self.show_that_repair_is_needed()
+            if self._fixture.lmcache_version < (0, 6):  # That release has made the repair, so the plugin leaves it out.
+                self.show_that_repair_is_needed()
         else:
             print("  abort_during_load was not run: it needs the test plugins for CPUs, and a supported pair", flush=True)
         print(f"  {self._outputs.summary()}", flush=True)
@@ -183,8 +184,7 @@ class MPTest:
 
     def _lookup(self, prompt: Prompt) -> dict[Engine, str]:
         """Returns the fastest tier of each MP server that holds the whole prompt."""
-        body = {"model_name": self._fixture.model.path, "world_size": 1, "token_ids": prompt.tokens}
-        chunks = call(f"{COORDINATOR_URL}/directory/lookup", body)["results"]
+        chunks = self._fixture.look_up_chunks(self._fixture.model.path, prompt.tokens)
         holders = set.intersection(*({(place["instance_id"], place["tier"]) for place in chunk["placements"]} for chunk in chunks))
         return {engine: tier for tier in (L2, L1) for engine in (A, B) if (engine.name, tier) in holders}
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Mapping, Sequence
+from typing import Any
 
+import release
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld
 from processes import Process, wait_until
@@ -93,6 +95,7 @@ class MPFixture:
         self.probes: dict[Node, MPProbes] = {}
         self.server_switches = Switches(self._run_dir)
         self.is_supported_pair = not launcher.installation.user_supplied
+        self.lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
         self.model = model
         self.p2p = False
 
@@ -172,6 +175,12 @@ class MPFixture:
             return {node.server_id: values for node in NODES if (values := self._unsettled(node))}
 
         eventually("values that show a busy MP server or an outdated index", unsettled, {}, 60)
+
+    def look_up_chunks(self, model_name: str, tokens: Sequence[int]) -> list[dict[str, Any]]:
+        """As in LMCache's coordinator, this lookup must name the tag that LMCache 0.6.0 gives every key."""
+        tags = {"kv_dtype": "f32"} if self.lmcache_version >= (0, 6) else {}
+        body = {"model_name": model_name, "world_size": 1, "token_ids": tokens, "tags": tags}
+        return list(call(f"{COORDINATOR_URL}/directory/lookup", body)["results"])
 
     def engine_log(self, node: Node) -> str:
         return self._engines[node].log()

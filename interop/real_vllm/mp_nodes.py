@@ -8,7 +8,7 @@ from real_vllm.client import call
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
 from real_vllm.mp import A
-from real_vllm.mp_fixture import COORDINATOR_URL, MPFixture
+from real_vllm.mp_fixture import MPFixture
 from real_vllm.mp_recipe import NODES, SERVED_MODEL, Node, Recipe
 from real_vllm.outputs import PROMPT_CHUNKS, CheckFailed, OutputChecker, Prompt, eventually, expect
 
@@ -74,11 +74,9 @@ class MPNodesTest:
     def _files(self) -> int:
         return len(list(self._disk.glob("*.data")))
 
-    @staticmethod
-    def _holders(prompt: Prompt) -> set[str]:
+    def _holders(self, prompt: Prompt) -> set[str]:
         """Returns the servers that have a chunk of the prompt in their memory."""
-        body = {"model_name": SERVED_MODEL, "world_size": 1, "token_ids": prompt.tokens}
-        chunks = call(f"{COORDINATOR_URL}/directory/lookup", body)["results"]
+        chunks = self._fixture.look_up_chunks(SERVED_MODEL, prompt.tokens)
         return {place["instance_id"] for chunk in chunks for place in chunk["placements"] if place["tier"] == "l1"}
 
     def _kvctrld(self, *arguments: str) -> None:

@@ -89,10 +89,8 @@ class MPVariantsTest:
         tokens: int = max((engine["disk"] for engine in response["instances"].values()), default=0)
         return tokens
 
-    @staticmethod
-    def _tiers(prompt: Prompt) -> set[str]:
-        body = {"model_name": SERVED_MODEL, "world_size": 1, "token_ids": prompt.tokens}
-        chunks = call(f"{COORDINATOR_URL}/directory/lookup", body)["results"]
+    def _tiers(self, prompt: Prompt) -> set[str]:
+        chunks = self._fixture.look_up_chunks(SERVED_MODEL, prompt.tokens)
         return {place["tier"] for chunk in chunks for place in chunk["placements"]}
 
     def _kvctrld(self, *arguments: str) -> None:

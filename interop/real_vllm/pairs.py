@@ -11,11 +11,13 @@ class Pair:
     vllm: str
     lmcache: str
     environment: str  # its directory in .interop
+    is_optional: bool = False  # Not every package index has it. If it cannot be installed, the run says so, and does not fail.
 
 
 # The first is the recommended one.
 PAIRS = (
     Pair("0.33", vllm="0.33.0", lmcache="0.5.7.post1", environment="vllm-0.33.0"),
     Pair("0.36", vllm="0.36.0", lmcache="0.5.7.post1", environment="vllm-0.36.0"),
+    Pair("0.33-lmcache-0.6", vllm="0.33.0", lmcache="0.6.0", environment="vllm-0.33.0-lmcache-0.6.0", is_optional=True),
     Pair("0.32", vllm="0.32.0", lmcache="0.5.6", environment="vllm-0.32.0"),
 )

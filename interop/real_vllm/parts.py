@@ -67,7 +67,8 @@ def official_wheels(installation: Installation) -> str | None:
 
 
 def in_process_mode(installation: Installation) -> str | None:
-    return "this LMCache has no in-process mode" if release.numbers(installation.versions["lmcache"]) >= (0, 5, 8) else None
+    is_separate = release.numbers(installation.versions["lmcache"]) >= (0, 5, 8)
+    return "this LMCache needs lmcache_inprocess" if is_separate and "lmcache_inprocess" not in installation.versions else None
 
 
 def mp_mode(installation: Installation) -> str | None:

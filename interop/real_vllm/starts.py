@@ -122,7 +122,8 @@ class StartsTest:
 
         This engine has LMCache's own connector, as earlier guides recommended.
         """
-        connector = Recipe.lmcaches_connector() | {"kv_connector_extra_config": {"lmcache.max_tokens_per_load": 2 * CHUNK_TOKENS}}
+        connector = Recipe.lmcaches_connector(self._launcher.installation.versions["lmcache"])
+        connector |= {"kv_connector_extra_config": {"lmcache.max_tokens_per_load": 2 * CHUNK_TOKENS}}
         engine = self._fixture.add_engine("vllm-capped", *_transfer_config(connector))
         prompt = self._outputs.store(engine, "capped", chunks=4)
         reset_prefix_cache(engine)

@@ -31,7 +31,7 @@ def process(release: _upstream.Release, missing: str = "") -> Iterator[list[Requ
         for kind in Require, *Require.__subclasses__():
             stack.enter_context(mock.patch.object(kind, "apply", lambda patch: applied.append(patch)))
         stack.enter_context(mock.patch.object(_patches, "resolve", resolve))
-        stack.enter_context(mock.patch.object(_refusals, "unsupported_release", return_value=None))
+        stack.enter_context(mock.patch.object(_refusals, "check_release"))
         stack.enter_context(mock.patch.multiple(_upstream, installed=lambda: release, get=mock.Mock(), module_of=lambda _: "sys"))
         stack.enter_context(mock.patch.multiple(_activation, _reached=When(0), _applied=set()))
         yield applied

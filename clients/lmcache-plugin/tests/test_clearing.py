@@ -122,6 +122,10 @@ class ClearingTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await self.clear("?ef", DISK), 2)
         self.assertEqual(self.contents(), Contents(memory="bdef", disk="abcd"))
 
+    async def test_counts_a_file_with_a_shape_for_each_group_of_layers(self) -> None:
+        with mock.patch.object(File, "shape", [File.shape, File.shape]):
+            self.assertEqual(await self.clear("?ef", DISK), 2)
+
     async def test_removes_nothing_without_a_prompt_or_a_location(self) -> None:
         for prompt, location in ("", CPU), ("", DISK), ("abc", ""), ("abc", "RemoteBackend"), ("abc", f"{CPU};unpin"):
             self.assertEqual(await self.clear(prompt, location), 0)

@@ -23,6 +23,7 @@ class Server:
         self.separates = separates
         self.room = room or [2]  # the number of chunks that fit at each store; the last one repeats
         self.chunks = self.stores = self.locks = 0
+        self.unit = 1  # of a lookup's result, per chunk
         self.has_state: list[bool] = []
         self.sessions: dict[str, Any] = {}
         self.is_registered = False
@@ -44,7 +45,7 @@ class Server:
 
     def wait_prefetch_status(self, name: str, _: float) -> mock.Mock:
         chunks = min(self.chunks, self.sessions[name].end // CHUNK)
-        return response(max((count for count in range(1, chunks + 1) if self.has_state[count - 1]), default=0))
+        return response(self.unit * max((count for count in range(1, chunks + 1) if self.has_state[count - 1]), default=0))
 
     def free_lookup_locks(self, *_: object) -> mock.Mock:
         self.locks -= 1
@@ -83,6 +84,13 @@ class ProbeTest(unittest.TestCase):
         server = Server(separates=True, room=[0, 1, 2])
         self.register(server)
         self.assertEqual((server.is_registered, server.stores), (True, 3))
+
+    def test_understands_a_server_that_counts_tokens(self) -> None:
+        safe, unsafe = Server(separates=True, room=[1, 2]), Server(separates=False)
+        safe.unit = unsafe.unit = CHUNK
+        self.register(safe)
+        self.assertEqual((safe.is_registered, safe.stores), (True, 2))
+        self.check_refused(unsafe, "--separate-object-groups")
 
     def test_does_not_take_a_full_server_for_a_safe_one(self) -> None:
         self.check_refused(Server(separates=False, room=[0, 1, 2]), "--separate-object-groups")

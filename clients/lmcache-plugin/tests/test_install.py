@@ -143,6 +143,24 @@ class InstallTest(unittest.TestCase):
         self.add_distribution("lmcache_inprocess", "0.1.0")
         self.assertIn("lmcache_inprocess has replaced", self.refusal(INSTALL, IMPORT, "LMCacheEngine()"))
 
+    def test_names_the_upgrade_of_a_replaced_release(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        for version in "0.5.8", "0.5.9.post1":
+            self.add_lmcache(version)
+            self.assertIn("Upgrade it with: pip install lmcache==0.6.0 lmcache_inprocess==0.1.0rc5",
+                          self.refusal(*self.connector_statements("'LMCacheMPConnector'")))
+            shutil.rmtree(self.site / f"lmcache-{version}.dist-info")
+
+    def test_only_in_process_mode_needs_the_separate_package(self) -> None:
+        shutil.copytree(PROJECT / "src", self.site)
+        self.add_lmcache("0.6.0")
+        for version in "none", "0.1.0rc2":
+            if version != "none":
+                self.add_distribution("lmcache_inprocess", version)
+            self.assertIn(f"needs lmcache_inprocess 0.1.0rc5, but this engine has {version}. Install it with: pip install",
+                          self.refusal(*self.connector_statements("'LMCacheConnectorV1'")))
+            self.assertEqual(self.python("from kvctrl_lmcache import _refusals; _refusals.check_release(is_in_process=False)"), [])
+
     def test_checks_the_engine_host(self) -> None:
         shutil.copytree(PROJECT / "src", self.site)
         self.add_lmcache("0.5.6")

@@ -30,6 +30,12 @@ class RanksTest(unittest.TestCase):
         config = configured(EACH_RANK, stages=2)
         self.assertEqual(config.extra_config, EACH_RANK | {"remote_enable_mla_worker_id_as0": False})
 
+    def test_stages_get_commands_if_lmcache_makes_each_store(self) -> None:
+        for use_mla, stages, want in (True, 2, [0, 1, 2, 3]), (True, 1, None), (False, 2, None):
+            config = SimpleNamespace(lmcache_worker_ids=None)
+            _mla.align_with_stages(lambda *_: None, config, SimpleNamespace(world_size=4, pipeline_parallel_size=stages), use_mla)
+            self.assertEqual(config.lmcache_worker_ids, want)
+
     def test_other_engines_keep_their_settings(self) -> None:
         for extra, use_mla in (None, True), ({"save_only_first_rank": True}, True), (EACH_RANK, False):
             config = configured(extra, use_mla, stages=2, ranks=[1])

@@ -69,6 +69,17 @@ class TrackerTest(unittest.TestCase):
                 tracker.cache_salt.encode()  # The lookup still sends it.
 
 
+class StoresTest(unittest.TestCase):
+    def test_whole_and_partial_chunks_follow_the_same_rules(self) -> None:
+        for blocks, has_states, is_stale, is_stored in (([1, 2], False, False, True), ([0, 2], False, False, False),
+                                                        ([0, 2], True, False, True), ([1, 2], False, True, False)):
+            request = SimpleNamespace(lora_request=None, **({"kvctrl_is_stale": True} if is_stale else {}))
+            tracker = SimpleNamespace(kvctrl_request=request, kvctrl_has_states=has_states)
+            store = SimpleNamespace(op=SimpleNamespace(block_ids=[blocks]))
+            self.assertIs(_mp_connector.get_store_metadata(mock.Mock(return_value=store), tracker), store if is_stored else None)
+            self.assertEqual(_mp_connector.get_unfull_stores(mock.Mock(return_value=[(store, [])]), tracker), [(store, [])] * is_stored)
+
+
 def register(cache: object, joined: object = None, is_scratch: bool = False, **group_fields: bool) -> object:
     """Registers two layers in a pool of 100 blocks of 128 tokens, and returns the cache that the second ends up with.
 

@@ -9,6 +9,7 @@ import itertools
 import os
 from typing import Any
 
+import lmcache_names
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -159,7 +160,6 @@ def share_whole_cache(caches: dict[str, Tensor]) -> dict[str, Tensor]:
     The caches of all layers are views of one buffer. CUDA IPC can share any such view, but LMCache on a CPU can share
     only contiguous ones. This function therefore shares the whole buffer, and makes LMCache send views of it.
     """
-    from lmcache.v1.gpu_connector.kv_format.contiguity import attempt_permute_to_contiguous_view
     from lmcache.v1.platform.devices.cpu import shm
     any_cache = next(iter(caches.values()))
     buffer = torch.tensor([], dtype=torch.uint8).set_(any_cache.untyped_storage())
@@ -168,7 +168,7 @@ def share_whole_cache(caches: dict[str, Tensor]) -> dict[str, Tensor]:
         cache.set_(buffer.untyped_storage(), cache.storage_offset(), cache.shape, cache.stride())
 
     def wrap(cache: Tensor) -> Any:
-        view = attempt_permute_to_contiguous_view(cache)
+        view = lmcache_names.contiguity().attempt_permute_to_contiguous_view(cache)
         handle = copy.copy(segment)
         vars(handle).update(dtype=view.dtype, shape=tuple(view.shape), stride=view.stride(),
                             storage_offset=view.storage_offset())

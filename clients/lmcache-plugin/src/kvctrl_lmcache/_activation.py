@@ -38,8 +38,7 @@ def _apply_early(patch: Require, release: _upstream.Release) -> None:
 def reach(moments: When) -> None:
     """Installs all repairs of these moments that the process does not have yet, or none."""
     global _reached
-    if reason := _refusals.unsupported_release():
-        _refusals.refuse(reason)
+    _refusals.check_release(is_in_process=moments != When.MP)
     if not (moments := moments & ~_reached):
         return
     release = _upstream.installed()
@@ -84,11 +83,11 @@ def create_any_connector(original: Callable[..., None], connector: object, vllm_
     original(connector, vllm_config, *args, **kwargs)
     if not _refusals.uses_lmcache(type(connector)):
         return
-    if reason := _refusals.unsupported_release():
-        _refusals.refuse(reason)
+    is_vllms_own = any(kind.__name__ == "LMCacheConnectorV1" for kind in type(connector).__mro__)
+    _refusals.check_release(is_in_process=is_vllms_own)
     _refusals.check_connector(type(connector), vllm_config)
     _connectors.append(type(connector).__name__)
-    if any(kind.__name__ == "LMCacheConnectorV1" for kind in type(connector).__mro__):
+    if is_vllms_own:
         sys.modules[_OLD_ADAPTER] = _upstream.get("adapter")  # LMCache 0.5.7 has moved it, and vLLM still imports it by its old name.
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from lmcache.inprocess.v1.cache_controller.worker import LMCacheWorker as Worker
     from lmcache.inprocess.v1.cache_engine import LMCacheEngine as Engine
     from lmcache.inprocess.v1.config import LMCacheEngineConfig as Config
-    from lmcache.inprocess.v1.gpu_connector.gpu_connectors import GPUConnectorInterface as GPUConnector
+    from lmcache.inprocess.v1.gpu_connector.gpu_connectors import VLLMPagedMemGPUConnectorV2 as GPUConnector
     from lmcache.inprocess.v1.lookup_client.abstract_client import LookupClientInterface as LookupClient
     from lmcache.inprocess.v1.lookup_client.lmcache_lookup_client import LMCacheLookupClient as RankClient
     from lmcache.inprocess.v1.metadata import LMCacheMetadata as Metadata

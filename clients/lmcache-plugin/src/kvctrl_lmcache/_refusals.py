@@ -22,14 +22,30 @@ def refuse(reason: str) -> NoReturn:
 
 def unsupported_release() -> str | None:
     """Returns the reason why the plugin cannot repair the installed LMCache, and the way out."""
-    version = _upstream.version("lmcache")
-    if version != _upstream.installed().lmcache:
-        pairs = ", or ".join(f"LMCache {release.lmcache} with vLLM {release.vllm[0]}" for release in _upstream.RELEASES)
-        return f"the plugin cannot repair the installed version of LMCache ({version}). Install {pairs}. {UNINSTALL}"
-    if _upstream.version("lmcache_inprocess") != "none":
+    version, release = _upstream.version("lmcache"), _upstream.installed()
+    if version != release.lmcache:
+        pairs = ", or ".join(f"LMCache {other.lmcache} with vLLM {other.vllm[0]}" for other in _upstream.RELEASES)
+        successor = next((other for other in _upstream.RELEASES if version.startswith(other.replaces)), None)
+        remedy = f"Upgrade it with: {_install_command(successor)}" if successor else f"Install {pairs}"
+        return f"the plugin cannot repair the installed version of LMCache ({version}). {remedy}. {UNINSTALL}"
+    if release.in_process is None and _upstream.version("lmcache_inprocess") != "none":
         return (f"the package lmcache_inprocess has replaced the files of LMCache {version}, so the plugin cannot repair them. "
                 f"Uninstall it, and reinstall LMCache. {UNINSTALL}")
     return None
+
+
+def check_release(is_in_process: bool) -> None:
+    """An engine with an MP server does not use lmcache_inprocess, so it may have any version of that, or none."""
+    if reason := unsupported_release():
+        refuse(reason)
+    release = _upstream.installed()
+    if is_in_process and release.in_process and (version := _upstream.version("lmcache_inprocess")) != release.in_process:
+        refuse(f"with LMCache {release.lmcache}, in-process mode needs lmcache_inprocess {release.in_process}, but this engine has {version}. "
+               f"Install it with: {_install_command(release)}")
+
+
+def _install_command(release: _upstream.Release) -> str:
+    return f"pip install lmcache=={release.lmcache} lmcache_inprocess=={release.in_process}"
 
 
 def uses_lmcache(connector: type) -> bool:

@@ -8,6 +8,7 @@ PROTOCOL = 7
 
 ENGINE, CONNECTOR, MP, EARLY = When.ENGINE, When.CONNECTOR, When.MP, When.EARLY
 GUARD = EARLY | When.ANY_RELEASE
+BEFORE_0_6, SINCE_0_6 = ("0.5.6", "0.5.7.post1"), ("0.6.0",)
 
 REPAIRS = (
     # The start of an engine
@@ -181,6 +182,10 @@ REPAIRS = (
            Wrap("LMCacheConnectorV1Impl._apply_extra_config", "_worker._configuration.apply_extra_config")),
     Repair(CONNECTOR, "Without PYTHONHASHSEED, each process has other keys",
            Wrap("token_database.ChunkedTokenDatabase.__init__", "_worker._hashing.create_database", "token_database")),
+    Repair(CONNECTOR, "With MLA and pipeline stages, LMCache overrides save_only_first_rank, but gives commands only to the first rank",
+           Wrap("adapter_utils.align_mla_rank_dedup_with_pp", "_worker._mla.align_with_stages"), only=SINCE_0_6),
+    Repair(CONNECTOR, "LMCache's own reset also follows every pause, runs only at a later step, and keeps the disk and the pinned chunks",
+           Wrap("LMCacheConnectorV1Impl.reset_cache", "_sharing._reset.skip_lmcaches_reset"), only=SINCE_0_6),
     Repair(CONNECTOR, "Lookups cannot reach the ranks on other machines (LMCache issue 2755)",
            Wrap("ZmqReqRepClientTransport.__init__", "_worker._nodes.create_sender"),
            Wrap("ZmqReqRepClientTransport._create_socket", "_worker._nodes.create_socket"),
@@ -225,7 +230,7 @@ REPAIRS = (
            Wrap("LMCacheConnectorV1Impl.build_connector_meta", "_sharing._adapter_reads.plan_step")),
 
     # The MP connector
-    Repair(MP, "LMCache's connector crashes without this class, which vLLM 0.36 lacks",
+    Repair(MP, "The repairs of the MP connector need this class, which vLLM 0.36 lacks",
            Require("KVCacheGroupSpec")),
     Repair(MP, "Adapters (GHSA-jg4p-wprm-8hph) and embeddings share chunks",
            Wrap("LMCacheMPConnector._get_or_create_request_tracker", "_mp._mp_connector.get_or_create_request_tracker")),
@@ -243,6 +248,8 @@ REPAIRS = (
            Wrap("LMCacheDrivenTransferContext.register", "_mp._mp_connector.share_memory")),
     Repair(MP, "Garbage is stored from before a sliding window",
            Wrap("LMCacheMPRequestMetadata.GetStoreMetadata", "_mp._mp_connector.get_store_metadata")),
+    Repair(MP, "The same with lmcache.mp.save_unfull_chunk",
+           Wrap("LMCacheMPRequestMetadata.GetUnfullChunkStoreMetadata", "_mp._mp_connector.get_unfull_stores"), only=SINCE_0_6),
     Repair(MP, "Blocks that vLLM frees during a request, or after a failed heartbeat, are reused while the server copies them (compare "
                "LMCache issue 5001). A transfer that raises an exception in the server never ends",
            Wrap("LMCacheMPConnector.bind_gpu_block_pool", "_new_blocks.bind_gpu_block_pool"),
@@ -258,26 +265,27 @@ REPAIRS = (
     Repair(MP, "An engine that misses its server's restart never caches again (LMCache issues 4642 and 4715)",
            Wrap("LMCacheMPSchedulerAdapter.__init__", "_mp._recovery.create_scheduler_adapter"),
            Wrap("LMCacheMPWorkerAdapter.__init__", "_mp._recovery.create_worker_adapter"),
-           Wrap("LMCacheMPWorkerAdapter.create_recorded_event", "_mp._recovery.create_recorded_event"),
+           Wrap("LMCacheMPWorkerAdapter.create_recorded_event", "_mp._recovery.create_recorded_event")),
+    Repair(MP, "The same over ZMQ",
            Wrap("MessageQueueClient.cancel_streams", "_mp._recovery.cancel_streams"),
-           Wrap("MessageQueueClient.close", "_mp._recovery.close_queue")),
+           Wrap("MessageQueueClient.close", "_mp._recovery.close_queue"), only=BEFORE_0_6),
     Repair(MP, "An engine that its server has dropped never caches again",
            Wrap("LMCacheMPWorkerAdapter.get_finished", "_mp._recovery.check_transfers"),
            Wrap("LMCacheMPWorkerAdapter.get_finished_with_lazy_offload", "_mp._recovery.check_transfers"),
            Wrap("HeartbeatThread._execute", "_mp._recovery.run_heartbeat"),
            Wrap("LMCacheDrivenTransferContext.close", "_mp._recovery.close_context")),
     Repair(MP, "Split blocks are taken for compressed ones, which corrupts hits (LMCache issue 4247, fixed only for Mamba hybrids)",
-           Wrap("mp_connector.apply_kv_cache_group_edits", "_mp._mp_connector.apply_kv_cache_group_edits", "mp_connector.is_scratch_spec")),
+           Wrap("mp_connector.apply_kv_cache_group_edits", "_mp._mp_connector.apply_kv_cache_group_edits", "is_scratch_spec")),
     Repair(MP, "By default, the server stores empty states for a hybrid model",
            Wrap("LMCacheMPWorkerAdapter._send_register_kv_caches_request", "_mp._hybrid_probe.probe_server",
                 "IPCCacheServerKey.from_token_ids", "torch_dev.device")),
     Repair(MP, "A hit that is not loaded counts as computed, so a store can include tokens that are not",
            Wrap("LMCacheMPConnector.update_state_after_alloc", "_unloaded_hits.forget_mp_hit")),
     Repair(MP, "A request's kv_transfer_params crash the engine when it ends",
-           Wrap("LMCacheMPConnector.request_finished", "_mp._mp_connector.request_finished")),
+           Wrap("LMCacheMPConnector.request_finished", "_mp._mp_connector.request_finished"), only=BEFORE_0_6),
     Repair(MP, "A request that ends during its load crashes the engine (LMCache issue 4938, vLLM issue 46240)",
            Wrap("Scheduler._free_request", "_mp._mp_connector.free_request"),
-           Wrap("Scheduler._update_from_kv_xfer_finished", "_mp._mp_connector.update_from_kv_xfer_finished")),
+           Wrap("Scheduler._update_from_kv_xfer_finished", "_mp._mp_connector.update_from_kv_xfer_finished"), only=BEFORE_0_6),
     Repair(MP, "Not a bug: the settings against stores in the report for kvctrld verify",
            Wrap("LMCacheMPConnector.update_state_after_alloc", "_verify.update_mp_state_after_alloc")),
 )

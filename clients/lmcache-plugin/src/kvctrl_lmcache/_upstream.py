@@ -12,6 +12,8 @@ from typing import Any
 class Release:
     lmcache: str
     vllm: tuple[str, ...]  # the tested releases. The first supports both modes.
+    in_process: str | None = None  # the version of the package lmcache_inprocess, if that holds in-process mode
+    replaces: tuple[str, ...] = ()  # the unsupported releases whose users should upgrade to it
     moved: Mapping[str, str] = field(default_factory=dict)  # the beginnings of the paths that differ from NAMES, and their replacements
 
     def locate(self, path: str) -> str:
@@ -22,6 +24,15 @@ class Release:
 # The first is the recommended one.
 RELEASES = (
     Release("0.5.7.post1", vllm=("0.33.0", "0.36.0")),
+    Release("0.6.0", vllm=("0.33.0",), in_process="0.1.0rc5", replaces=("0.5.8", "0.5.9"), moved={
+        "lmcache.logging:": "lmcache.v1.common.logging:",
+        "lmcache.utils:": "lmcache.inprocess.utils:",
+        "lmcache.integration.vllm.lmcache_connector_v1:": "lmcache.inprocess.integration.vllm.lmcache_connector_v1:",
+        "lmcache.v1.memory_management:": "lmcache.v1.common.memory_management:",
+        "lmcache.v1.multiprocess.custom_types:": "lmcache.v1.common.custom_types:",
+        "lmcache.v1.multiprocess.futures:": "lmcache.v1.transport.futures:",
+        "lmcache.v1.multiprocess.transfer_context.worker_transfer:": "lmcache.v1.client.worker_transfer:",
+    }),
     Release("0.5.6", vllm=("0.32.0",), moved={"lmcache.inprocess.": "lmcache."}),
 )
 
@@ -68,10 +79,12 @@ NAMES = {
     "StorageManager": f"{_BACKENDS}.storage_manager:StorageManager",
     "adapter": "lmcache.inprocess.integration.vllm.vllm_v1_adapter:",
     "LMCacheConnectorV1Impl": "lmcache.inprocess.integration.vllm.vllm_v1_adapter:LMCacheConnectorV1Impl",
+    "adapter_utils": "lmcache.inprocess.integration.vllm.utils:",
     "LMCacheConnectorV1Dynamic": "lmcache.inprocess.integration.vllm.lmcache_connector_v1:LMCacheConnectorV1Dynamic",
     "OldDynamicConnector": f"{_INTEGRATION}.lmcache_connector_v1:LMCacheConnectorV1Dynamic",  # a copy at its former path
     # LMCache's MP mode
     "mp_connector": f"{_INTEGRATION}.lmcache_mp_connector:",
+    "is_scratch_spec": f"{_INTEGRATION}.kv_cache_groups:is_scratch_spec",
     "LMCacheMPConnector": f"{_INTEGRATION}.lmcache_mp_connector:LMCacheMPConnector",
     "LMCacheMPRequestMetadata": f"{_INTEGRATION}.lmcache_mp_metadata:LMCacheMPRequestMetadata",
     "HeartbeatThread": f"{_INTEGRATION}.vllm_multi_process_adapter:HeartbeatThread",

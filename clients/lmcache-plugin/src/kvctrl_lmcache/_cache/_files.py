@@ -67,7 +67,8 @@ def delete_chunk(disk: DiskBackend, key: Key) -> int:
             _disk.forget_locked(disk, key)
         with contextlib.suppress(FileNotFoundError):
             os.remove(path)
-    return int(file.shape[file.fmt.token_dim()])
+    shape = file.shape[0] if isinstance(file.shape, list) else file.shape  # LMCache 0.6.0 records one for each group of layers.
+    return int(shape[file.fmt.token_dim()])
 
 
 def delete_unlisted(disk: DiskBackend, path: str, modified: int) -> bool:

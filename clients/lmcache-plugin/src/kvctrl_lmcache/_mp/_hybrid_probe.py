@@ -77,7 +77,7 @@ class _Probe:
             is_last_try = time.monotonic() >= deadline
             # The first lookup locks the chunks, so a miss of the second cannot be due to an eviction.
             with self._lookup(chunks=2) as whole:
-                if whole == 2:
+                if whole in (2, len(self._tokens)):
                     with self._lookup(chunks=1) as beginning:
                         return beginning == 0
             if is_last_try:
@@ -104,7 +104,10 @@ class _Probe:
 
     @contextmanager
     def _lookup(self, chunks: int) -> Iterator[int | None]:
-        """Yields the number of chunks that hit. The key names the rank, so the other ranks' chunks do not count."""
+        """Yields the number of chunks that hit, or since LMCache 0.6.0 that of their tokens.
+
+        The key names the rank, so the other ranks' chunks do not count.
+        """
         client, timeout = self._adapter.req_client, self._adapter._mq_timeout
         with self._session(chunks) as (name, key):
             client.lookup(key, 1).result(timeout)

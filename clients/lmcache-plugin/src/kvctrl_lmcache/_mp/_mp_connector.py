@@ -85,13 +85,24 @@ def _is_listable(request: Request) -> bool:
 
 
 def get_store_metadata(original: Callable[..., MPStore | None], tracker: MPTracker, *args: object, **kwargs: object) -> MPStore | None:
-    """Skips a store from before a sliding window. The server notices only chunks whose blocks are null in every layer."""
     if _generations.is_stale(tracker.kvctrl_request):
         return None
     store = original(tracker, *args, **kwargs)
-    if store is None or tracker.kvctrl_has_states:  # The null blocks of Mamba's layers are normal.
-        return store
-    return None if any(_rules.NULL_BLOCK in blocks for blocks in store.op.block_ids) else store
+    return None if store is None or _reads_dropped_blocks(tracker, store) else store
+
+
+def get_unfull_stores(original: Callable[..., list[tuple[MPStore, object]]], tracker: MPTracker, *args: object,
+                      **kwargs: object) -> list[tuple[MPStore, object]]:
+    if _generations.is_stale(tracker.kvctrl_request):
+        return []
+    return [(store, states) for store, states in original(tracker, *args, **kwargs) if not _reads_dropped_blocks(tracker, store)]
+
+
+def _reads_dropped_blocks(tracker: MPTracker, store: MPStore) -> bool:
+    """Those are from before a sliding window. The server notices only chunks whose blocks are null in every layer."""
+    if tracker.kvctrl_has_states:  # The null blocks of Mamba's layers are normal.
+        return False
+    return any(_rules.NULL_BLOCK in blocks for blocks in store.op.block_ids)
 
 
 def request_finished(original: Callable[..., object], connector: MPConnector, request: Request, block_ids: list[int]) -> object:

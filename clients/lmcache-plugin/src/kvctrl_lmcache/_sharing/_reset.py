@@ -122,6 +122,10 @@ def reset_prefix_cache(original: Callable[..., bool], core: EngineCore, reset_ru
     return has_succeeded
 
 
+def skip_lmcaches_reset(_original: object, _connector: object) -> None:
+    """vLLM takes None for success. Right after it, reset_prefix_cache empties the ranks if it must."""
+
+
 def wake_up(original: Callable[..., object], core: EngineCore, *args: object, **kwargs: object) -> object:
     with _lookups.setting(_is_waking_weights, "weights" in core.model_executor.sleeping_tags):
         return original(core, *args, **kwargs)

@@ -4,7 +4,9 @@ All tensor-parallel ranks of such a model have the same KV cache, so by default 
 save_only_first_rank, each rank does, but LMCache still lets the first one answer for all. The others then evict what it promises.
 """
 
-from .._lmcache import Config, VllmConfig
+from collections.abc import Callable
+
+from .._lmcache import Config, ParallelConfig, VllmConfig
 
 
 def choose_storing_ranks(config: Config, vllm_config: VllmConfig) -> None:
@@ -23,3 +25,10 @@ def include_all_ranks(config: Config, vllm_config: VllmConfig) -> None:
     config.lmcache_worker_ids = list(range(parallel.world_size))
     if parallel.pipeline_parallel_size > 1:  # Every stage would load the first one's layers from a remote store.
         config.extra_config = extra | {"remote_enable_mla_worker_id_as0": False}
+
+
+def align_with_stages(original: Callable[..., None], config: Config, parallel: ParallelConfig, use_mla: bool) -> None:
+    """LMCache turns save_only_first_rank off here, and gives lookups to every rank."""
+    original(config, parallel, use_mla)
+    if use_mla and parallel.pipeline_parallel_size > 1:
+        config.lmcache_worker_ids = list(range(parallel.world_size))
