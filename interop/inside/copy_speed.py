@@ -12,7 +12,8 @@ from kvctrl_lmcache._gpu import _batches
 
 HAS_GPU = torch.cuda.is_available()
 LAYERS, HEADS, HEAD_SIZE, BLOCK_TOKENS, CHUNK_TOKENS = 36, 8, 128, 16, 256
-CHUNKS, REPEATS = (32, 7) if HAS_GPU else (2, 1)
+CHUNKS, REPEATS = (32, 7) if HAS_GPU else (8, 1)
+PYTHON_REPEATS = 100
 
 
 def seconds(copy: Callable[[], object]) -> float:
@@ -49,6 +50,14 @@ def main() -> None:
         ours = seconds(partial(copy, unrepaired, *batch, kvcaches=list(memory.transpose(2, 3)), slot_mapping=slots))
         plain = seconds(partial(target.view(-1).copy_, source.view(-1), non_blocking=True))
         print(f"  {name}: {pool.nbytes / ours / 1e9:.1f} GB/s, which is {plain / ours:.0%} of a plain copy")
+
+    launches: list[object] = []
+    _upstream.get("device_ops").multi_layer_kv_transfer = lambda plane, *_, **__: launches.append(plane)
+    start, request = time.thread_time(), {"kvcaches": list(memory.transpose(2, 3)), "slot_mapping": slots}
+    for _ in range(PYTHON_REPEATS):
+        _batches.batched_to_gpu(unrepaired, *batch, **request)
+    count = PYTHON_REPEATS * CHUNKS
+    print(f"  Loading a chunk takes {len(launches) / count:g} launches, and {(time.thread_time() - start) / count * 1e6:.0f} µs of Python")
 
 
 if __name__ == "__main__":
