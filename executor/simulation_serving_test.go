@@ -49,8 +49,9 @@ func (o *oracle) checkServing(c *simCommand) {
 func (o *oracle) maySkipWatch(c *simCommand) bool {
 	source := o.fleet.engines[c.Source.Instance]
 	var isHurried, wasServing, holdsUpHarmless bool
+	ended := c.ended.Add(time.Microsecond) // The record rounds it down.
 	for _, other := range o.commands {
-		if other.Source.Instance != source.name || other.submitted.After(c.ended) {
+		if other.Source.Instance != source.name || other.submitted.After(ended) {
 			continue
 		}
 		if other != c && !other.accepted.IsZero() && other.accepted.Before(c.accepted) {
