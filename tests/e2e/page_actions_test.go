@@ -54,6 +54,7 @@ var actionArguments = map[string][]string{
 		`[1], {instance_id: "a", location: "LocalCPUBackend"}, [` + engineWithPlugin +
 			`, {instance_id: "b", workers: [{}]}]`,
 	},
+	"actions/engine.js pinActions":                 {`"a", {pin_id: "0a", location: "LocalCPUBackend", num_tokens: 1}`},
 	"actions/replica.js replicaActions":            {`{nodes: [], leader: {}}, "n2"`},
 	"actions/server-prompt.js serverPromptActions": {`[1], {instance_id: "a", world_size: 1}, ["a", "b"]`},
 	"actions/server.js serverActions": {
