@@ -33,11 +33,12 @@ INTRO = """# Benchmarks
 
 - **[Failover](#failover-time)** typically takes less than a second.
 {pins}{commands}{secured}\
-- **In plaintext, kvctrl handles more [events](#event-throughput-with-three-replicas) and [lookups](#the-secured-deployment)** \
+- **In plaintext, kvctrl handles more [events](../bench/RESULTS.md#event-throughput-of-the-controller) and \
+[lookups](../bench/RESULTS.md#the-secured-deployment)** \
 than LMCache's controller.
 {wrapper}
 No benchmark uses a GPU. All processes, including the load generator, share two cores, and the machine varies between benchmarks, so ratios
-mean more than absolute figures. See [Method](#method) to repeat them. [MP servers](#mp-servers) have benchmarks of their own.
+mean more than absolute figures. The [detailed results](../bench/RESULTS.md) have all figures, also for overload and reads from peers, and the method.
 """
 
 MP_SUMMARY = """
@@ -49,7 +50,7 @@ The [detailed results](../bench/RESULTS.md) also cover the cost of a request, re
 
 DETAILS_INTRO = """# Detailed benchmark results
 
-The manual has the [main results](../docs/benchmarks.md), and the [method](../docs/benchmarks.md#method). From [Cost of a request](#cost-of-a-request)
+The manual has a [summary](../docs/benchmarks.md), and the [method](#method) is at the end. From [Cost of a request](#cost-of-a-request)
 on, this page is about MP servers. Their routing fleet has no P2P, and their restart fleet no disks, so do not add up those gains.
 """
 
@@ -137,7 +138,7 @@ PEER_READS = """
 ## Reads from peers
 
 Three engines get 12 interleaved conversations of five turns, one request at a time, with and without
-[reads from peers](in-process.md#sharing-between-engines). A conversation begins with about 2,000 tokens, and each turn adds about 200.
+[reads from peers](../docs/in-process.md#sharing-between-engines). A conversation begins with about 2,000 tokens, and each turn adds about 200.
 The table covers the follow-up turns, and the hit rate is the share of their tokens that vLLM or LMCache has cached. Each large CPU cache
 holds all conversations, a small one holds a third, and vLLM's own cache is half as large.
 
@@ -202,7 +203,7 @@ They have the default settings, except that the MP benchmarks set `--instance-ti
 the cost of a request and both benchmarks of commands are measured with `--raft-multiplier 5`, and
 the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
 
-`make bench` regenerates both pages. [benchmarks.json](benchmarks.json) has further results, and the date, machine, versions and exact
+`make bench` regenerates both pages. [benchmarks.json](../docs/benchmarks.json) has further results, and the date, machine, versions and exact
 commands of each run. `python3 bench/document.py` prints them all.
 """
 
@@ -240,7 +241,7 @@ def quoted_figures(legs: dict[str, Any]) -> dict[str, dict[str, str]]:
     return {
         README: headlines,
         OVERVIEW: headlines | {
-            "event-throughput-with-three-replicas": f"{events['ours'] / events['lmcache']:.1f} times as many cache events",
+            "event-throughput-of-the-controller": f"{events['ours'] / events['lmcache']:.1f} times as many cache events",
         } | document_production_stack.quoted_figures(legs["production-stack"]),
         SIZING: {"command-throughput": document_pins.quoted_rate(legs["pins"])},
         MP_OVERVIEW: {
@@ -271,19 +272,18 @@ def pages(legs: dict[str, Any]) -> dict[str, str]:
         INTRO.format(pins=of("pins", document_pins.conclusion), commands=of("commands", document_commands.conclusion),
                      secured=of("secured", document_secured.conclusion),
                      wrapper=of("production-stack", document_production_stack.conclusion)),
+        of("production-stack", document_production_stack.section),
+        failover(named),
+        MP_SUMMARY.format(routing=of("routers", document_routing.conclusion)),
+    ]
+    details = [
+        DETAILS_INTRO,
         of("secured", document_secured.section, value),
         of("pins", document_pins.section),
         of("overload", document_overload.section),
         of("commands", document_commands.section),
-        of("production-stack", document_production_stack.section),
+        comparison("Event throughput of the controller", ENGINE_EVENTS, named) + EVENTS_NOTES,
         PEER_READS,
-        failover(named),
-        comparison(EVENTS_TITLE, ENGINE_EVENTS, named) + EVENTS_NOTES,
-        MP_SUMMARY.format(routing=of("routers", document_routing.conclusion)),
-        METHOD,
-    ]
-    details = [
-        DETAILS_INTRO,
         of("long-lookups", document_traffic.long_lookups),
         LONG_COMMANDS,
         of("production-stack", document_production_stack.details),
@@ -298,6 +298,7 @@ def pages(legs: dict[str, Any]) -> dict[str, str]:
         comparison(EVENTS_TITLE, MP_EVENTS, named) + EVENTS_NOTES + MP_EVENTS_NOTES,
         comparison("Lookup throughput", ONE_REPLICA, named) + ONE_REPLICA_NOTES,
         FLEET_SIZE,
+        METHOD,
     ]
     return {PAGE: "".join(main), DETAILS_PAGE: "".join(details)}
 
