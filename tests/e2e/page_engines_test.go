@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
@@ -71,9 +72,11 @@ func TestPage_Engines(t *testing.T) {
 	visit(p, "operations")
 	awaitRow(p, "^pin "+name+"0 CPU done .*0, workers 0 and 1: done, 1,024 tokens")
 
-	// The charts include the lookups of another replica. 1,024 of the tokens are cached.
 	visit(p, "")
-	awaitPredictedHitRate(t, p, "50%", all[1].URL("/lookup"), jsonMap{"tokens": tokenRange(0, 2048)})
+	Eventually(t, browser.AwaitTimeout, "the page counts the lookups of another replica", func() error {
+		send(t, "POST", all[1].URL("/lookup"), jsonMap{"tokens": tokenRange(0, 2048)})
+		return p.Eval(`/[1-9]\d+ by routers/.exec(text(".tiles"))[0]`, nil)
+	})
 	checkPromptActions(t, p, all[1], name)
 	checkScopedLookup(t, p, all[1])
 
@@ -333,9 +336,30 @@ func TestPage_ReadsFromPeers(t *testing.T) {
 		}
 		return p.Eval(`/Peer hit rate [1-9]\d?(\.\d)?%/.exec(text(".tiles"))[0]`, nil)
 	})
-	awaitText(p, ".tiles", "Predicted hit rate – no lookups by routers")
+	awaitText(p, ".tiles", "Served hit rate – no engine reports it")
 	awaitText(p, ".charts", "Lookups by engines")
 	p.Await(`/0 by routers, [1-9]\S* by engines/.test(text(".tiles"))`)
+	checkLayout(p)
+	checkAccessibility(t, p)
+}
+
+func TestPage_ServedHitRateOfEngines(t *testing.T) {
+	t.Parallel()
+	b := browser.Start(t)
+	r := StartCluster(t, 1, ClusterOptions{}).Leader()
+	a := engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.Current, Capacity: 1,
+		HeartbeatInterval: 200 * time.Millisecond})
+	engine(t, r, simworker.Options{Instance: "unmodified"})
+	for _, first := range []int64{0, 0, 1000, 0} { // new, cached, new and evicted
+		a.Store(prompt(first))
+	}
+	p := b.Open(r.URL("/"), 1440, 900)
+	awaitText(p, ".tiles", "Served hit rate 25% 25% from LMCache and peers; unknown for 1 engine")
+	visit(p, "engines")
+	awaitRow(p, "^a .* yes 25%")
+	awaitRow(p, "^unmodified .* no –")
+	p.Click("tbody a", "a")
+	awaitText(p, ".facts", "LMCache 25% Peers 0% Lost to evictions 25% Eviction age")
 	checkLayout(p)
 	checkAccessibility(t, p)
 }

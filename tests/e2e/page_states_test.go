@@ -121,6 +121,7 @@ func checkHeadlines(p *browser.Page, proxy *proxy) {
 		{nil, finding("few_replicas", false), "No problem yet: the state of replica n1 is unknown"},
 		{true, finding("plugin_missing", false, "a"), "Health 1 notice No problems, but a lacks the plugin"},
 		{true, finding("plugin_missing", false, "a", "b", "c", "d", "e"), "a, b, c and 2 other engines lack the"},
+		{true, finding("hit_rate_dropped", false), "Health 1 notice No problems, but the hit rate has dropped"},
 		{false, finding("no_quorum", true), "Needs attention 1 problem No quorum: writes are blocked"},
 	} {
 		status, _ := json.Marshal(jsonMap{"node_id": "n1", "leader": jsonMap{"node_id": "n1"}, "ports": jsonMap{},

@@ -14,6 +14,10 @@ export const servedChart = {
   lines: {"all tiers": line("served_hit_rate"), "L1": line("served_l1_hit_rate")}, idle: "No lookups by engines",
 };
 
+export const engineServedChart = {
+  title: "Served hit rate", hint: "Prompt tokens that were not computed", format: rate, max: () => 1,
+  lines: {"all caches": line("served_hit_rate"), "vLLM alone": line("served_vllm_hit_rate")}, idle: "No requests",
+};
 export const requestedChart = {
   title: "Requested tokens", hint: "Per second, by the server's engines", format: compact,
   lines: {requested: line("requested_tokens_per_second")},

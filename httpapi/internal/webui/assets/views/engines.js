@@ -5,11 +5,11 @@ import {actionBar, actionsButton} from "../components/dialog.js";
 import {loadPins, pinsCard} from "../components/engine-pins.js";
 import {healthBadge, problemCard, problemFilter, problemText, statusColumn} from "../components/problems.js";
 import {simpleTable, Table} from "../components/table.js";
-import {badge, card, dim, emptyState, link, note, relativeTime} from "../components/widgets.js";
+import {badge, card, dim, emptyState, facts, link, note, relativeTime} from "../components/widgets.js";
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
 import {chunksByLocation, describePlugin, tierPhrase} from "../lib/engines.js";
-import {hostPort, number} from "../lib/format.js";
+import {duration, hostPort, isKnown, number, rate} from "../lib/format.js";
 
 function cachedChunks(workers) {
   const counts = [...chunksByLocation(workers)].map(([location, n]) => [number(n), " ", dim(tierPhrase(location))]);
@@ -38,6 +38,8 @@ const columns = [
   {id: "workers", label: "Workers", numeric: true, value: e => e.workers.length, cell: workerCount},
   {id: "chunks", label: "Cached chunks", numeric: true, value: e => e.key_count, cell: e => cachedChunks(e.workers)},
   {id: "plugin", label: "Plugin", value: pluginText, cell: pluginCell},
+  {id: "served", label: "Hit rate", hint: "Prompt tokens of the last 5 min that were not computed", numeric: true,
+    value: e => e.hit_rate?.served, cell: e => rate(e.hit_rate?.served)},
 ];
 
 const workerColumns = [
@@ -51,6 +53,19 @@ const workerColumns = [
     cell: w => w.last_heartbeat_time > w.registration_time ? relativeTime(w.last_heartbeat_time) : dim("none")},
   {label: "Cached chunks", numeric: true, cell: w => cachedChunks([w])},
 ];
+
+function hitRateCard(figures) {
+  const title = "Served hit rate, last 5 min";
+  if (!isKnown(figures?.served)) {
+    return card(title, null, el("p.card-foot", figures ? "No requests."
+      : "Unknown, until the engine sends heartbeats with the plugin of 0.17 or later."));
+  }
+  const age = figures.eviction_age_seconds;
+  return card(title, null, facts(
+    ["All caches", rate(figures.served)], ["vLLM", rate(figures.vllm)], ["LMCache", rate(figures.lmcache)],
+    ["Peers", rate(figures.peer)], ["Lost to evictions", rate(figures.evicted)],
+    ["Eviction age", isKnown(age) ? `${duration(age)} after the last use` : "no evictions"]));
+}
 
 const engine = {
   async load({id}) {
@@ -66,6 +81,7 @@ const engine = {
         [healthBadge(problems), dim(`Plugin: ${pluginText(found)}`)],
         link("Operations", "operations", null, {instance: id})),
       problemCard(problems),
+      hitRateCard(found.hit_rate),
       card("Workers", null,
         simpleTable({label: "Workers", columns: workerColumns, rows: workers, keyOf: w => w.worker_id})),
       pinsCard(found.pins),

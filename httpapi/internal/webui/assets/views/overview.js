@@ -1,8 +1,8 @@
 // The first screen: fleet totals, what needs attention, and the charts.
 
 import {
-  charts, eventsChart, latencyChart, lookupsChart, peerHitChart, peerLookupsChart, predictedChart, recomputedChart,
-  servedChart,
+  charts, engineServedChart, eventsChart, latencyChart, lookupsChart, peerHitChart, peerLookupsChart, predictedChart,
+  recomputedChart, servedChart,
 } from "../components/charts.js";
 import {icon} from "../components/icons.js";
 import {evictionSummary, operationBadge, operationTarget} from "../components/operation.js";
@@ -11,7 +11,7 @@ import {banner, bar, card, link, relativeTime, tiles, usageTile} from "../compon
 import {get} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
 import {compact, isKnown, list, number, plural, rate, unknown, words} from "../lib/format.js";
-import {fetchHistory, hasPeerLookups, peerHitRate, predictedHitRate, total} from "../lib/history.js";
+import {fetchHistory, hasPeerLookups, peerHitRate, total} from "../lib/history.js";
 import {kindOf, withProgress} from "../lib/operations.js";
 import {countAffected, isUrgent} from "../lib/problems.js";
 import {describeOutage, otherPlane, replicaName} from "../lib/replicas.js";
@@ -35,6 +35,16 @@ export function servedTile(report) {
   if (!isKnown(report.served)) return {...shown, detail: scraped ? "no lookups by engines" : "no servers to measure"};
   const withGpu = isKnown(report.with_gpu) && rate(report.with_gpu) !== shown.value;
   return {...shown, detail: withGpu ? `${rate(report.with_gpu)} with GPU caches` : "last 5 min"};
+}
+
+// engineServedTile is like servedTile, for in-process engines.
+function engineServedTile(report) {
+  const shown = {label: "Served hit rate", value: rate(report?.served), target: ["engines"]};
+  if (!report?.measured_engines) return {...shown, detail: "no engine reports it"};
+  if (!isKnown(report.served)) return {...shown, detail: "no requests"};
+  const gain = `${rate(report.lmcache + report.peer)} from LMCache and peers`;
+  const unmeasured = report.unknown_engines;
+  return {...shown, detail: unmeasured ? `${gain}; unknown for ${plural(unmeasured, "engine")}` : gain};
 }
 
 function serversTile(status, states) {
@@ -67,13 +77,12 @@ function lookupsTile() {
 }
 
 function engineTiles(status, engines) {
-  const predicted = predictedHitRate.recent(), onPeers = peerHitRate.recent();
+  const onPeers = peerHitRate.recent();
   const problems = status.problems.filter(p => p.urgent && (p.kind === "engine" || p.kind === "worker")).length;
   const fine = status.workers ? "no problems"
     : status.engine_ports_closed ? "ports closed (in-process=false)" : "none registered";
   return [
-    {label: "Predicted hit rate", value: rate(predicted),
-      detail: isKnown(predicted) ? "last 5 min" : "no lookups by routers"},
+    engineServedTile(status.engine_hit_rate),
     hasPeerLookups() && {label: "Peer hit rate", value: rate(onPeers),
       detail: isKnown(onPeers) ? "last 5 min" : "no lookups by engines"},
     lookupsTile(),
@@ -101,7 +110,9 @@ function headline(problems, outage) {
   if (problems.some(isUrgent)) return null;
   if (outage) return el("p.card-foot", `No problem yet: ${outage}, which is normal during a restart.`);
   const unmodified = withoutPlugin(problems);
-  return unmodified ? el("p.card-foot.text-warn", `No problems, but ${unmodified} and can give wrong answers.`)
+  if (unmodified) return el("p.card-foot.text-warn", `No problems, but ${unmodified} and can give wrong answers.`);
+  return problems.some(problem => problem.code === "hit_rate_dropped")
+    ? el("p.card-foot.text-warn", "No problems, but the hit rate has dropped.")
     : el("p.all-well", icon("check"), "All is well");
 }
 
@@ -162,9 +173,9 @@ export const overview = {
       : tiles(...engineTiles(status, engines), clusterTile(status)),
     el("div.overview",
       attention(status.problems, describeOutage(status)),
-      charts(status, ...totals ? [servedChart, recomputedChart] : [],
+      charts(status, ...totals ? [servedChart, recomputedChart, predictedChart] : [engineServedChart],
         ...hasPeerLookups() ? [peerHitChart, peerLookupsChart] : [],
-        predictedChart, lookupsChart, eventsChart, latencyChart),
+        lookupsChart, eventsChart, latencyChart),
       el("div.recent", totals && busiestModels(status.hit_rate),
         recentOperations(events, totals && evictions))),
   ],
