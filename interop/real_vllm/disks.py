@@ -73,7 +73,8 @@ class DisksTest:
         eventually("number of new files", lambda: len(self._chunks() - others), PROMPT_CHUNKS)
         files = self._chunks() - others
         new = fixture.add_engine("vllm-successor", yaml=self._yaml)
-        fixture.kill_engine(old)
+        fixture.stop_engine(old)
+        fixture.cache(self._outputs, new, prompt)
         fixture.kvctrld("delete", new.name, prompt.flag)
         expect("files of the deleted prompt", self._chunks() & files, set())
         self._outputs.check(new, prompt, cached=0)
