@@ -11,12 +11,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from processes import wait_until
+from real_vllm.client import call
 from real_vllm.launcher import Launcher
 from real_vllm.model import MAX_MODEL_TOKENS, Model
 from real_vllm.mp_fixture import HEARTBEATS_PER_ENGINE, RECONNECTED, MPFixture
 from real_vllm.mp_recipe import NODES, Recipe
 from real_vllm.mp_restarts import L1_CHUNKS, WAITING
-from real_vllm.outputs import HIT, OUTPUT_TOKENS, SUFFIX, Engine, OutputChecker, Prompt, expect, reset_prefix_cache
+from real_vllm.outputs import HIT, OUTPUT_TOKENS, SUFFIX, Engine, OutputChecker, Prompt, expect, must_fail, reset_prefix_cache
 
 STEPS = "zmq", "grpc"
 SERVER_PORT, PROXY_PORT = 5555, 5556
@@ -76,7 +77,8 @@ class MPConnectionsTest:
     def __init__(self, launcher: Launcher, model: Model, seed: int) -> None:
         self._outputs = OutputChecker(seed)
         self._frozen = Path(launcher.run_dir, "frozen")  # See inside/vllm_plugins/lmcache_cpu_server.py.
-        self._fixture = MPFixture(launcher, model, server_flags={node: ("--transport", step) for node, step in zip(NODES, STEPS)})
+        flags = {node: ("--transport", step, "--max-gpu-workers", "4") for node, step in zip(NODES, STEPS)}
+        self._fixture = MPFixture(launcher, model, server_flags=flags)
 
     def run(self, steps: Sequence[str]) -> None:
         fixture = self._fixture
@@ -87,11 +89,33 @@ class MPConnectionsTest:
             options: dict[str, object] = {"host": f"{'tcp' if transport == 'zmq' else transport}://{node.host}", "port": PROXY_PORT}
             fixture.launch_engine(node, fixture.model, *Recipe(fixture.model).connector(node, options))
             fixture.wait_engine(node)
+            if transport == "zmq":  # gRPC keeps a client on its thread.
+                with fixture.probes[node].enabled("without-all_threads_respond"):
+                    must_fail(self.broken_while_thread_stalls, "with a barrier on only one thread", "wrong output")
+                self.broken_while_thread_stalls()
             for scenario in self.broken_during_store, self.broken_during_load, self.killed_behind_proxy, self.killed:
                 print(f"  {scenario.__name__} over {transport}", flush=True)
                 scenario()
             fixture.stop_engine(node)
         print(f"  {self._outputs.summary()}", flush=True)
+
+    def broken_while_thread_stalls(self) -> None:
+        """The server's other threads respond, which proves nothing."""
+        outputs, engine = self._outputs, self._engine
+        prompt = outputs.cold(engine, "held", outputs.random_tokens(HIT) + SUFFIX)
+        others = self._long_prompts()
+        waits, reconnections = self._log().count(WAITING), self._log().count(RECONNECTED) + HEARTBEATS_PER_ENGINE
+        with ThreadPoolExecutor(1) as pool:
+            with self._fixture.server_switches.enabled("hold-copies"):
+                requests = [pool.submit(outputs.check_with_fields, engine, each, {}) for each in (prompt, *others)]
+                wait_until("the server has begun the store", self._is_storing, 100)
+                self._proxy.break_connections()
+                wait_until("the requests wait or end", lambda: self._log().count(WAITING) > waits or requests[1].done(), 100)
+                time.sleep(STALL_SECONDS)
+            for request in requests:
+                request.result()
+        wait_until("the engine reconnects", lambda: self._log().count(RECONNECTED) >= reconnections, 100)
+        outputs.check(engine, prompt)
 
     def broken_during_store(self) -> None:
         """The server reads the blocks when it resumes, and stores them as this prompt."""
@@ -132,8 +156,7 @@ class MPConnectionsTest:
     def _freeze(self, prompt: Prompt, disturb: Callable[[int], None], reconnects: bool = True) -> Prompt:
         """Freezes the server at a prompt's transfer, and passes its process ID on while other prompts need all blocks. It returns the last."""
         outputs, engine = self._outputs, self._engine
-        others = [outputs.cold(engine, "long", outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS)) for _ in range(2)]
-        reset_prefix_cache(engine)  # It succeeds once the stores have ended.
+        others = self._long_prompts()
         reconnections = self._log().count(RECONNECTED) + HEARTBEATS_PER_ENGINE
         with ThreadPoolExecutor(1) as pool:
             with self._fixture.server_switches.enabled("freeze"):
@@ -150,6 +173,16 @@ class MPConnectionsTest:
         if reconnects:
             wait_until("the engine reconnects", lambda: self._log().count(RECONNECTED) >= reconnections, 100)
         return others[-1]
+
+    def _long_prompts(self) -> list[Prompt]:
+        """Returns new prompts that together use every block of the engine."""
+        outputs = self._outputs
+        prompts = [outputs.cold(self._engine, "long", outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS)) for _ in range(2)]
+        reset_prefix_cache(self._engine)  # It succeeds once the stores have ended.
+        return prompts
+
+    def _is_storing(self) -> bool:
+        return bool(call(f"{self._node.server_url}/status")["storage_manager"]["l1_manager"]["write_locked_count"])
 
     def _log(self) -> str:
         return self._fixture.engine_log(self._node)

@@ -17,7 +17,8 @@ SETTLE = _recovery.SETTLE_SECONDS
 
 class ProofTest(unittest.TestCase):
     def proven_at(self, respond: Callable[[float], tuple[float, Exception | None]], refuses: Callable[[float], bool] = lambda _: False,
-                  last_break: Callable[[float], float] = lambda _: -1, uses_zmq: bool = True) -> float:
+                  last_break: Callable[[float], float] = lambda _: -1, uses_zmq: bool = True,
+                  other_threads_at: float = 0) -> float:
         """respond gets the time of a barrier, and returns the time and the error of its response. The others get the current time."""
         clock = Clock()
 
@@ -29,14 +30,23 @@ class ProofTest(unittest.TestCase):
             answered_at, error = respond(clock.now)
             return SimpleNamespace(query=lambda: clock.now >= answered_at, exception_=error)
 
+        def sweep(_: object) -> bool:
+            sleep(min(max(other_threads_at - clock.now, 0), _outages.SWEEP_SECONDS))
+            return clock.now >= other_threads_at
+
         adapter: Any = mock.Mock(req_client=SimpleNamespace(store=send))
-        with (mock.patch.object(clock, "sleep", sleep), mock.patch.multiple(_outages, time=clock, refuses_connections=lambda _: refuses(clock.now)),
+        with (mock.patch.object(clock, "sleep", sleep),
+              mock.patch.multiple(_outages, time=clock, all_threads_respond=sweep, refuses_connections=lambda _: refuses(clock.now)),
               mock.patch.multiple(_recovery, last_break=lambda _: last_break(clock.now), uses_zmq=lambda _: uses_zmq)):
             _outages.wait_for_proof(adapter)
         return clock.now
 
     def test_stalled_server_responds(self) -> None:
         self.assertEqual(self.proven_at(lambda _: (300, None)), 300 + SETTLE)
+
+    def test_only_grpc_keeps_a_client_on_its_thread(self) -> None:
+        times = [self.proven_at(lambda _: (0, None), uses_zmq=uses_zmq, other_threads_at=300) for uses_zmq in (True, False)]
+        self.assertEqual(times, [300 + SETTLE, SETTLE])
 
     def test_killed_server_refuses_connections(self) -> None:
         self.assertEqual(self.proven_at(lambda _: (math.inf, None), refuses=lambda now: now >= 30), 30 + SETTLE)

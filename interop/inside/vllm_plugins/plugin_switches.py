@@ -25,6 +25,7 @@ def install() -> None:
     from kvctrl_lmcache._cache import _cpu, _lossy
     from kvctrl_lmcache._gpu import _batches, _layers
     from kvctrl_lmcache._moves import _compatibility
+    from kvctrl_lmcache._mp import _outages
     from kvctrl_lmcache._peers import _peer
     from kvctrl_lmcache._sharing import _adapters, _generations, _keys, _reset, _rules, _scope, _weights
     from kvctrl_lmcache._worker import _mla, _start
@@ -49,6 +50,7 @@ def install() -> None:
         (_lossy, "admit_load", lambda _, tokens: tokens),
         (_layers, "check", lambda *_: None),
         (_mla, "include_all_ranks", lambda *_: None),
+        (_outages, "all_threads_respond", lambda _: True),
         (_peer, "check_loan", lambda _: None),
         (_reset, "verify_weights", lambda *_: None),
         (_scope, "adapter_tags", lambda _: {}),

@@ -6,19 +6,27 @@ A broken connection proves nothing, because a stalled server resumes the work th
 2. Its machine keeps refusing connections to its port. A proxy accepts them, so a dead server behind one stalls its engines until it is back.
 """
 
+import contextlib
 import errno
+import logging
 import math
 import socket
 import threading
 import time
+from typing import Any
 from urllib.parse import urlsplit
 
 from .._lmcache import MPFuture, MPWorkerAdapter
 from . import _recovery
 
 PROBE_SECONDS = 0.5
+RETRY_SECONDS = 10.0
+SWEEP_CONNECTIONS = 48  # a multiple of the usual values of --max-gpu-workers, so later connections get the same threads as without them
+SWEEP_SECONDS = 60.0
 _NO_INSTANCE = 0  # A rank's ID is a random number of 63 bits.
 _RECEIVE_ERRORS = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}  # IP_RECVERR and IPV6_RECVERR
+
+_logger = logging.getLogger(__package__)
 
 
 def watch(adapter: MPWorkerAdapter) -> threading.Event:
@@ -26,34 +34,62 @@ def watch(adapter: MPWorkerAdapter) -> threading.Event:
     has_ended = threading.Event()
 
     def run() -> None:
-        wait_for_proof(adapter)
-        has_ended.set()
+        while not has_ended.is_set():
+            try:
+                wait_for_proof(adapter)
+                has_ended.set()
+            except Exception:  # such as a lack of file descriptors. Without this thread, the engine would wait forever.
+                _logger.exception("kvctrl-lmcache cannot ask the MP server about its transfers, and tries again")
+                time.sleep(RETRY_SECONDS)
 
     threading.Thread(target=run, name="kvctrl-mp-outage", daemon=True).start()
     return has_ended
 
 
 def wait_for_proof(adapter: MPWorkerAdapter) -> None:
+    while _responds(adapter):
+        if not _recovery.uses_zmq(adapter) or all_threads_respond(adapter):
+            time.sleep(_recovery.SETTLE_SECONDS)  # The GPU still has to run the copies that the server has queued.
+            return
+
+
+def _responds(adapter: MPWorkerAdapter) -> bool:
+    """Waits until the server has responded to a barrier, or returns False if it is gone."""
     sent, barrier, refused_since = time.monotonic(), send_barrier(adapter), math.inf
     while not _is_answered(adapter, barrier):
         now = time.monotonic()
         refused_since = min(refused_since, now) if refuses_connections(adapter.kvctrl_server_url) else math.inf
         if now >= refused_since + _recovery.SETTLE_SECONDS:  # A proxy that restarts refuses them for a moment.
-            return
+            return False
         may_be_lost = barrier.query() or _recovery.last_break(adapter) >= sent
         if may_be_lost and now >= sent + _recovery.SETTLE_SECONDS and not _is_answered(adapter, barrier):
             sent, barrier = now, send_barrier(adapter)
         time.sleep(PROBE_SECONDS)
-    # The GPU still has to run the copies that the server has queued. With ZMQ, a new connection can also get another of its threads.
-    time.sleep(_recovery.SETTLE_SECONDS)
+    return True
 
 
-def send_barrier(adapter: MPWorkerAdapter) -> MPFuture:
-    """Sends a request that the server handles after the rank's earlier transfers, because one thread handles them all in order.
+def all_threads_respond(adapter: MPWorkerAdapter) -> bool:
+    """Over ZMQ, each new connection gets the next of the server's threads, so only many of them reach that of the broken one."""
+    began, queue = time.monotonic(), adapter.req_client._message_queue_client
+    with type(queue.ctx)() as context, contextlib.ExitStack() as connections:
+        context.linger = 0
+        barriers = []
+        for _ in range(SWEEP_CONNECTIONS):
+            client = type(adapter.req_client)(type(queue)(adapter.kvctrl_server_url, context))
+            barriers.append(send_barrier(adapter, connections.enter_context(contextlib.closing(client))))
+        while not all(barrier.query() for barrier in barriers):
+            if _recovery.last_break(adapter) >= began or time.monotonic() >= began + SWEEP_SECONDS:
+                return False
+            time.sleep(PROBE_SECONDS)
+    return True
+
+
+def send_barrier(adapter: MPWorkerAdapter, client: Any = None) -> MPFuture:
+    """Sends a request that the server handles after the client's earlier transfers, because one thread handles them all in order.
 
     The server rejects an unknown rank's store before it touches the GPU, so it responds even if every other transfer fails.
     """
-    return adapter.req_client.store(adapter._create_key(b"", 0, 0, request_id="kvctrl-barrier"), _NO_INSTANCE, [], b"")
+    return (client or adapter.req_client).store(adapter._create_key(b"", 0, 0, request_id="kvctrl-barrier"), _NO_INSTANCE, [], b"")
 
 
 def _is_answered(adapter: MPWorkerAdapter, barrier: MPFuture) -> bool:
