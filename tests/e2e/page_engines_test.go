@@ -292,9 +292,9 @@ func TestPage_OutdatedPlugins(t *testing.T) {
 	c.awaitLevel(registry.NewestLevel)
 	r := c.Leader()
 	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.SeparatesScopes})
-	engine(t, r, simworker.Options{Instance: "b", Plugin: pluginwire.Fences})
+	engine(t, r, simworker.Options{Instance: "b", Plugin: pluginwire.Current})
 	engine(t, r, simworker.Options{Instance: "mixed", Plugin: pluginwire.OldestSupported})
-	engine(t, r, simworker.Options{Instance: "mixed", Rank: 1, Plugin: pluginwire.Fences})
+	engine(t, r, simworker.Options{Instance: "mixed", Rank: 1, Plugin: pluginwire.Current})
 	engine(t, r, simworker.Options{Instance: "newer", Plugin: pluginwire.Current + 1})
 	engine(t, r, simworker.Options{Instance: "unmodified"})
 

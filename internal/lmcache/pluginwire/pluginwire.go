@@ -13,17 +13,19 @@ const (
 	SeparatesScopes = 3 // keys depend on the request's scope
 	OldestSupported = 6 // version 0.15; an engine with an older plugin gets only the commands of an unmodified one
 	Fences          = 7 // the engine checks an lmcache.Fence, and a move or a compression spares other prompts' pins
+	Reports         = 8 // heartbeats have the engine's report, and the handshake of P2P executes nothing
 
 	// Current is the version that the plugin of this release announces.
-	Current = Fences
+	Current = Reports
 )
 
 // IsOutdated reports whether a protocol version is known, and lacks a repair of wrong answers. 0 is unknown.
-func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < Fences }
+func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < Reports }
 
 // OutdatedAdvice tells an operator what to do about an outdated plugin, and why.
 const OutdatedAdvice = "upgrade kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. " +
-	"With a plugin older than 0.16, cache hits can give wrong answers, as after an update of the weights"
+	"With a plugin older than 0.17, cache hits can give wrong answers, and anyone who reaches the engine's P2P port " +
+	"can run code in it"
 
 // Pin is the location field of a PinWorkerMsg. Each option is a suffix of the location, so an engine that does not
 // understand it finds no such location and pins nothing. It would ignore an additional field, and pin forever.

@@ -54,7 +54,7 @@ func (w *Worker) serve(promptTokens int, keys []lmcache.Key) int {
 
 // report returns what the current plugin adds to a heartbeat, or "" if the worker simulates no or an older plugin.
 func (w *Worker) report() string {
-	if w.opts.Plugin < pluginwire.Current {
+	if w.opts.Plugin < pluginwire.Reports {
 		return ""
 	}
 	probe := make([]int64, w.opts.ChunkSize)

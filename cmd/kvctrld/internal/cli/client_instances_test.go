@@ -36,7 +36,8 @@ func TestFormatPlugin(t *testing.T) {
 		0:                          "version unknown",
 		pluginwire.SeparatesScopes: "outdated",
 		pluginwire.OldestSupported: "outdated",
-		pluginwire.Fences:          "yes",
+		pluginwire.Fences:          "outdated",
+		pluginwire.Current:         "yes",
 		pluginwire.Current + 1:     "yes",
 	} {
 		if got := formatPlugin(true, protocol, pluginwire.IsOutdated(protocol)); got != want {

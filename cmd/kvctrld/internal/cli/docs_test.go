@@ -39,7 +39,7 @@ var otherProgramsFlags = []string{
 	// vLLM's flags that affect the engine plugin
 	`attention-backend enable-eplb mm-processor-cache-gb language-model-only max-model-len mm-processor-kwargs
 	enable-sleep-mode
-	no-enable-prefix-caching nnodes node-rank master-addr headless`,
+	no-enable-prefix-caching nnodes node-rank master-addr headless gpu-memory-utilization`,
 	// vLLM and Valkey
 	`dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy`,
 }
