@@ -51,8 +51,8 @@ def short_commands(leg: dict[str, Any]) -> list[dict[str, Any]]:
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item for the summary at the top of the page."""
     delays = [row["ours"] - row["lmcache"] for row in short_commands(leg)]
-    return (f"- **[Commands](../bench/RESULTS.md#command-latency) with short prompts take {min(delays):.0f} to {max(delays):.0f} ms longer than with LMCache's "
-            "controller,** because they are replicated.\n  Most commands with long prompts are faster.\n")
+    return (f"- **[Commands](../bench/RESULTS.md#command-latency) with short prompts take {min(delays):.0f} to {max(delays):.0f} ms longer "
+            "than with LMCache's controller,** because they are replicated.\n  Most commands with long prompts are faster.\n")
 
 
 def section(leg: dict[str, Any]) -> str:

@@ -74,8 +74,8 @@ def quoted_rate(leg: dict[str, Any]) -> str:
 def conclusion(leg: dict[str, Any]) -> str:
     """Returns the item for the summary at the top of the page."""
     rate = rate_row(leg)
-    return (f"- **With many clients, three replicas completed [{rate['ours'] / rate['lmcache']:.1f} times as many pins](../bench/RESULTS.md#command-throughput)** "
-            f"as LMCache's controller{condition(leg)}.\n")
+    return (f"- **With many clients, three replicas completed [{rate['ours'] / rate['lmcache']:.1f} times as many pins]"
+            f"(../bench/RESULTS.md#command-throughput)** as LMCache's controller{condition(leg)}.\n")
 
 
 def section(leg: dict[str, Any]) -> str:

@@ -17,7 +17,8 @@ LABELS = {
 }
 
 CONCLUSION = """\
-- **With [TLS and API tokens](../bench/RESULTS.md#the-secured-deployment), a lookup takes {overhead:.1f} times the CPU time** of a plaintext one.{lmcache}
+- **With [TLS and API tokens](../bench/RESULTS.md#the-secured-deployment), a lookup takes {overhead:.1f} times the CPU time** \
+of a plaintext one.{lmcache}
 """
 LMCACHE_CONCLUSION = """
   LMCache's controller, which has no TLS, needs {gain:.0f} times as much as a secured replica."""
