@@ -94,6 +94,15 @@ class CompressionTest(unittest.TestCase):
         self.gpu.mem_get_info.return_value = 20 * MIB, 10_000 * MIB
         self.assert_refused("only 20 MiB are spare")
 
+    def test_follows_the_budget_that_vllm_has_chosen_itself(self):
+        cache = self.worker.vllm_config.cache_config
+        cache.gpu_memory_utilization, cache.resolved_gpu_memory_utilization = None, 1.0  # the default of vLLM 0.36 with CUDA
+        self.memory.init_kv_output_aggregator(mock.Mock(), self.executor, mock.Mock())
+        self.assert_refused("only 0 MiB are spare")
+        cache.resolved_gpu_memory_utilization = 0.92
+        self.memory.offer(self.worker)
+        self.assertIn("codec", self.run_command("compress", CPU))
+
     def test_frees_its_tensors_when_the_memory_runs_out(self):
         tensors, alive = weakref.WeakSet(), []
 

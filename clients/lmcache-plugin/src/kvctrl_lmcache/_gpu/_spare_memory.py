@@ -58,7 +58,8 @@ def withdraw(_worker: RankWorker | None, reason: str) -> None:
 def offer(worker: RankWorker) -> None:
     global _obstacle, _share
     cache = worker.vllm_config.cache_config
-    _obstacle, _share = None, 1.0 if cache.kv_cache_memory_bytes else 1 - cache.gpu_memory_utilization
+    budget = getattr(cache, "resolved_gpu_memory_utilization", cache.gpu_memory_utilization)  # In vLLM 0.36, the second can be None.
+    _obstacle, _share = None, 1.0 if cache.kv_cache_memory_bytes else 1 - budget
 
 
 def init_kv_output_aggregator(original: Callable[..., None], executor: Executor, connector: object) -> None:
