@@ -26,8 +26,16 @@ def configured(engine_id: str = "1f", name: str = "", ports: int = 1, tensor: in
 
 class InstanceTest(unittest.TestCase):
     def test_id_depends_only_on_the_engine_and_its_data_parallel_rank(self) -> None:
-        for engine_id, ports, want in ("1f", 1, "vllm-1f"), ("1f_dp1", 1, "vllm-1f-dp1"), ("1f_dp1", 2, "vllm-1f-dp1"):
-            self.assertEqual(configured(engine_id, ports=ports).lmcache_instance_id, want)
+        random = str(uuid.uuid4())
+        for suffix, ports, want in ("", 1, ""), ("_dp1", 1, "-dp1"), ("_dp1", 2, "-dp1"):
+            self.assertEqual(configured(random + suffix, ports=ports).lmcache_instance_id, f"vllm-{random}{want}")
+
+    def test_replicas_with_the_same_engine_id_stay_apart(self) -> None:
+        for engine_id, ports in ("prefill", 1), ("0_dp1", 1), ("0_dp1", 2):
+            self.assertEqual(len({configured(engine_id, ports=ports).lmcache_instance_id for _ in range(2)}), 2, engine_id)
+
+    def test_ranks_share_an_id_whoever_has_chosen_the_engine_id(self) -> None:
+        self.assertEqual(configured("prefill", tensor=2).lmcache_instance_id, "vllm-prefill")
 
     def test_explicit_id_stays(self) -> None:
         for engine_id, ports, want in ("1f", 1, "lmcache_a"), ("1f_dp1", 1, "lmcache_a"), ("1f_dp1", 2, "lmcache_a-dp1"):

@@ -8,6 +8,7 @@ from .._peers import _setting
 from . import _data_parallel, _mla
 
 INVENTED_ID = re.compile(r"lmcache\w*_[0-9a-f]{32}")  # LMCache's default, which differs in each process
+RANDOM_ENGINE_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")  # how vLLM's default begins
 
 
 def apply_extra_config(original: Callable[..., None], connector: Connector, config: Config, vllm_config: VllmConfig) -> None:
@@ -24,6 +25,7 @@ def apply_extra_config(original: Callable[..., None], connector: Connector, conf
         _data_parallel.separate(config, int(match[1]), parallel.data_parallel_rank_local or 0, parallel.world_size)
         config.kvctrl_is_separated = True
         engine_id = f"{engine_id[:match.start()]}-dp{match[1]}"
-    if not has_id:
+    # Replicas can share an engine_id that the user has chosen. A single rank then keeps LMCache's ID, which is unique.
+    if not has_id and (RANDOM_ENGINE_ID.match(engine_id) or vllm_config.parallel_config.world_size > 1):
         config.lmcache_instance_id = f"vllm-{engine_id}"
     _setting.replace_async_loading(config, vllm_config)  # A rank without ports has lost enable_p2p by now.
