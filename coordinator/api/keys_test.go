@@ -68,6 +68,24 @@ func TestKeys_PinsAreCountedByChunk(t *testing.T) {
 	}
 }
 
+// The index lists keys with a suffix or deployment tags, which the pin of their prompt need not have.
+func TestKeys_ListedKeysReleaseAPromptOneByOne(t *testing.T) {
+	for _, tags := range []string{`{"revision":"` + suffixOf(1) + `"}`, `{"kv_dtype":"bf16","revision":"a"}`} {
+		withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+			prompt := sequence(12)
+			named := f.chunksOf(prompt)
+			mustSend(t, r, "POST", "/cache/pins", `{"model_name":"m","world_size":2,"token_ids":`+tokensJSON(prompt)+`}`)
+			for i := range slices.Backward(named) {
+				body := strings.ReplaceAll(keysBody(named[i:i+1], ""), `"m"`, `"m","tags":`+tags)
+				mustSend(t, r, "DELETE", "/cache/pins", body)
+				if got, _ := r.dir.PinUsage(); got != 2*i {
+					t.Fatalf("%s: got %d pinned keys after the release of chunk %d, want %d", tags, got, i, 2*i)
+				}
+			}
+		})
+	}
+}
+
 func TestKeys_LargestPinAndItsRelease(t *testing.T) {
 	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 		named := f.chunksOf(sequence(4 * wire.MaxNamedKeys))

@@ -47,14 +47,14 @@ type wantedChunk struct {
 func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 	var plan ChunkRelease
 	var others []chunks.Key
+	isPlanned := map[chunks.Name]bool{} // Several variants of a chunk may share a count.
 	for _, key := range keys {
-		d.mu.RLock()
-		hasCount := d.legacyPin(key).Count > 0
-		d.mu.RUnlock()
-		if hasCount {
-			plan.Keys = append(plan.Keys, key)
-		} else {
+		switch counted, found := d.countedKey(key); {
+		case !found:
 			others = append(others, key)
+		case !isPlanned[legacyPinName(counted)]:
+			isPlanned[legacyPinName(counted)] = true
+			plan.Keys = append(plan.Keys, counted)
 		}
 	}
 	if len(others) == 0 {
@@ -95,6 +95,20 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 		}
 	}
 	return plan
+}
+
+// countedKey returns the key whose own count protects a key. As in Pinned, it may lack the suffix or deployment tags.
+func (d *Directory) countedKey(key chunks.Key) (_ chunks.Key, found bool) {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	unsuffixed := key.Tags.WithoutSuffix()
+	for i, tags := range key.Tags.AppendSelectors(nil) {
+		key.Tags = tags
+		if d.legacyPin(key).Count > 0 && (i == 0 || tags == unsuffixed || !d.isStored(key)) {
+			return key, true
+		}
+	}
+	return chunks.Key{}, false
 }
 
 // planPrefixRelease returns the release of a counted pin's chunks up to the last wanted one, and applies it to wanted
