@@ -78,17 +78,22 @@ func (c *clientCommand) selectFleet(name string) (*selection, error) {
 	return selected, nil
 }
 
-// postForRow sends the operation of one row with a new ID, and repeats it while the cluster is busy.
+// postForRow sends the operation of one row with a new ID, and repeats it while the cluster is busy. It waits for a
+// rate limit however long that takes, because the other rows are what uses it up.
 func (c *clientCommand) postForRow(plane replica.Plane, path string, body map[string]any) (string, []byte, error) {
 	operationID := c.newOperationID()
 	body = maps.Clone(body)
 	body["event_id"] = operationID
-	for retries := 0; ; retries++ {
+	for retries := 0; ; {
 		if c.Context().Err() != nil {
 			return "", nil, errors.New("the command was interrupted before it was sent")
 		}
 		response, err := c.mutate(plane, http.MethodPost, path, body)
-		if asResponseError(err).code != string(rest.CodeBusy) || retries == busyRetries {
+		switch code := asResponseError(err).code; {
+		case code == "too_often":
+		case code == string(rest.CodeBusy) && retries < busyRetries:
+			retries++
+		default:
 			return operationID, response, err
 		}
 		backoff.Sleep(c.Context(), time.Second)

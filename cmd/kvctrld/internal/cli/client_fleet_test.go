@@ -120,6 +120,19 @@ func TestPattern_IDWithWildcardNamesOneEngine(t *testing.T) {
 	}
 }
 
+func TestPattern_WaitsForARateLimit(t *testing.T) {
+	var wasLimited sync.Map
+	url := startFakeFleet(t, []string{"a", "b"}, func(r fleetRequest) string {
+		if _, isRetry := wasLimited.LoadOrStore(r.Instance, true); !isRetry {
+			return `{"detail":"rate limit exceeded","code":"too_often"}`
+		}
+		return `{"num_tokens":256}`
+	})
+	if code, stdout, stderr := kvctrld("delete", "*", "--tokens=1,2", "--addr", url); code != 0 {
+		t.Errorf("got exit code %d, %q and %q, want 0", code, stdout, stderr)
+	}
+}
+
 // The hung engines come first, take all turns, and respond only after all others have.
 func TestPattern_HungEnginesHoldUpNoOther(t *testing.T) {
 	const healthy = 200
