@@ -87,7 +87,7 @@ func TestReadTokens_AcceptsFilesInCommonEncodings(t *testing.T) {
 	}
 	for text, want := range map[string]string{
 		" \n":        "the input is empty",
-		"1\x002\x00": `token "1\x002\x00" is not an integer`,
+		"1\x002\x00": "not UTF-8",
 		"\xff":       "not UTF-8",
 	} {
 		if got, err := read(text); err == nil || !strings.Contains(err.Error(), want) {

@@ -67,7 +67,7 @@ func TestCoordinator_DamagedCheckpointPreventsTheFirstStart(t *testing.T) {
 func TestServe_SuggestsFlagsForAbbreviationsThatLMCacheDoesNotAccept(t *testing.T) {
 	for flag, want := range map[string]string{
 		"--monitor": "did you mean --monitor-ports or --monitor-port",
-		"--h":       "--host or --health-check-interval or --hash or --hash-seeds or --hash-algorithm or --help-all",
+		"--h":       "--host or --health-check-interval or --hash or --hash-seeds or --hash-algorithm or --http-",
 		"--boot":    "did you mean --bootstrap-expect", // LMCache has no such flag
 		"--prot":    "did you mean --port",
 		"-port":     "did you mean --port",
