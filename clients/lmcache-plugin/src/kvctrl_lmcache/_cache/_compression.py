@@ -66,7 +66,8 @@ def decompress(create_serde: CreateSerde, original: Callable[..., int], engine: 
         if done == len(compressed):
             return chunks[-1].end if chunks else 0
         if not done:
-            raise RuntimeError("no room in the CPU cache to decompress a chunk")  # kvctrl matches "no room in", so do not reword it.
+            # kvctrl matches "no room in", so do not reword it.
+            raise RuntimeError("no room in the CPU cache to decompress a chunk")
         return compressed[done].start
 
 
