@@ -226,7 +226,7 @@ func Document(body []byte) ([]byte, error) {
 
 // Required reports whether any field is required, and therefore the body.
 func (sc Schema) Required() bool {
-	return slices.ContainsFunc(sc, func(f Field) bool { return f.Required })
+	return slices.ContainsFunc(sc, func(f Field) bool { return f.Required || f.RequiredWithout != "" })
 }
 
 // Names returns the field names in schema order, for ScanObject and ScanFields.
