@@ -129,6 +129,8 @@ func incompatibleChanges(at string, old, new any) []string {
 				out = append(out, incompatibleChanges(at+"/"+name, oldField, newField)...)
 			case name == "pattern" && strings.HasSuffix(at, "/parameters/schema"):
 				// The parameter now accepts any text.
+			case isRequiredInRequest(at + "/" + name):
+				// All fields have become optional.
 			case name == "const" && slices.Contains(enum, oldField):
 				// The constant has become one value of an enum.
 			default:
@@ -139,6 +141,14 @@ func incompatibleChanges(at string, old, new any) []string {
 	case []any:
 		items, _ := new.([]any)
 		var out []string
+		if isRequiredInRequest(at) { // Clients may omit more fields than before, but need not send more.
+			for _, name := range items {
+				if !slices.Contains(old, name) {
+					out = append(out, fmt.Sprintf("%s now has %v", at, name))
+				}
+			}
+			return out
+		}
 		for _, v := range old {
 			if !slices.ContainsFunc(items, func(n any) bool { return incompatibleChanges(at, v, n) == nil }) {
 				out = append(out, fmt.Sprintf("%s no longer has %v", at, v))
@@ -150,6 +160,10 @@ func incompatibleChanges(at string, old, new any) []string {
 		return []string{fmt.Sprintf("%s is %v, and was %v", at, new, old)}
 	}
 	return nil
+}
+
+func isRequiredInRequest(at string) bool {
+	return strings.Contains(at, "/requestBody/") && strings.HasSuffix(at, "/schema/required")
 }
 
 // TestReleased_Metrics checks that every released metric still exists, with the same type. It compares the labels of
