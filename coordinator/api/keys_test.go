@@ -215,3 +215,52 @@ func TestDelete_OptionalTags(t *testing.T) {
 		}, configure)
 	}
 }
+
+// listedKeysBody is keysBody with the plugin's suffix and a deployment tag, as the index lists keys.
+func listedKeysBody(hashes [][]byte, suffix string) string {
+	return strings.ReplaceAll(keysBody(hashes, ""), `"m"`, `"m`+suffix+`","tags":{"kv_dtype":"bf16"}`)
+}
+
+func TestKeys_PromptReleasesListedKeys(t *testing.T) {
+	const release = "/cache/pins?must_be_pinned=true"
+	for _, world := range []string{`"world_size":2,`, ""} {
+		withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+			prompt := sequence(12)
+			named := f.chunksOf(prompt)
+			body := func(tokens []uint32, more string) string {
+				return `{"model_name":"m",` + world + `"token_ids":` + tokensJSON(tokens) + more + `}`
+			}
+			suffixes := []string{suffixOf(1), suffixOf(2)}
+			step := func(method, body string, counts ...int64) {
+				t.Helper()
+				mustSend(t, r, method, release, body)
+				for _, suffix := range suffixes {
+					tags := chunks.NewTags(map[string]string{"kv_dtype": "bf16"}).WithSuffix(suffix)
+					for i, want := range counts {
+						key := chunks.Key{Hash: named[i], Model: "m", Tags: tags, Rank: chunks.KVRank(2, 1)}
+						if got := r.dir.Pinned(key); got != want {
+							t.Fatalf("%s %s: got the count %d for chunk %d, want %d", method, body, got, i, want)
+						}
+					}
+				}
+			}
+			for _, suffix := range slices.Concat(suffixes, suffixes) {
+				mustSend(t, r, "POST", "/cache/pins", listedKeysBody(named, suffix))
+			}
+			for _, other := range []string{`,"cache_salt":"t"`, `,"tags":{"kv_dtype":"fp8"}`, `,"tags":{"lora":"5b"}`} {
+				want(t, r.send(t, "DELETE", release, body(prompt, other)), 404, "")
+			}
+			for _, own := range []string{"", `,"pin_id":"p"`, `,"ttl_seconds":60`} { // These pins go first.
+				mustSend(t, r, "POST", "/cache/pins", body(prompt, own))
+				step("DELETE", body(prompt, ""), 2, 2, 2)
+			}
+			for range 2 {
+				step("DELETE", body(prompt, `,"event_id":"once"`), 1, 1, 1)
+			}
+			mustSend(t, r, "POST", "/cache/pins", body(prompt[:4], ""))
+			step("DELETE", body(prompt, ""), 1, 0, 0)
+			step("DELETE", body(prompt[:4], ""), 0, 0, 0)
+			want(t, r.send(t, "DELETE", release, body(prompt, "")), 404, "")
+		})
+	}
+}

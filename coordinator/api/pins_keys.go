@@ -10,6 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
@@ -69,6 +70,27 @@ func (s *Server) releasePrefix(w http.ResponseWriter, r *http.Request, prefix di
 		err = rest.Problemf(rest.CodeBusy, "too many other pin requests were in progress")
 	}
 	return afterPartialChange(err, len(prefix.Kept) > 0)
+}
+
+// releaseVariant commits one part of the release of a prompt that was pinned by keys.
+func (s *Server) releaseVariant(w http.ResponseWriter, r *http.Request, variant directory.VariantRelease, width int,
+	number uint64, retryAdvice string) (_ directory.PinStatus, err error) {
+	request := directory.ReleaseRequest{
+		Request: number, Revision: s.opts.Directory.PinRevision(), Mode: directory.ReleaseKeys, Level5: true,
+		Tenant: &variant.Scope.Salt, Scope: variant.Scope, Width: width,
+		SharedChunks: int64(len(variant.Hashes) / width), // It ends no lease.
+	}
+	if request.Payload, err = s.uploadPayload(w, r, variant.Hashes); err != nil {
+		return 0, err
+	}
+	return proposeOperatorWrite(s, w, r, "the release of pinned keys", retryAdvice,
+		mpfsm.EncodeRelease(request), mpfsm.DecodePinStatus)
+}
+
+// variantNumber returns the number by which the log recognizes duplicates of a request's entry for one scope.
+func variantNumber(number uint64, scope directory.PinScope) uint64 {
+	return requestNumber("release variant", fmt.Sprint(number),
+		&wire.Lookup{Model: scope.Model, Salt: scope.Salt, Tags: scope.Tags, World: scope.World})
 }
 
 // changeCounts adds change to the count of each key. Many keys take several log entries.
