@@ -45,8 +45,14 @@ func (r *fleetRow) fail(err error) {
 
 func (r fleetRow) hasFailed() bool { return r.Error != "" }
 
-// hasFound reports whether the location had anything that the command concerns.
-func (r fleetRow) hasFound() bool { return r.Tokens > 0 || r.Keys > 0 || r.Remaining > 0 }
+// hasFound reports whether the location had anything that the command concerns. For L2, an MP server also counts the
+// keys that it did not have, and only the warning shows that.
+func (r fleetRow) hasFound() bool {
+	seemsAbsent := slices.ContainsFunc(r.Warnings, func(warning string) bool {
+		return strings.HasPrefix(warning, "delete probably did nothing")
+	})
+	return r.Tokens > 0 || r.Keys > 0 && !seemsAbsent || r.Remaining > 0
+}
 
 func (r fleetRow) String() string {
 	text := r.summary

@@ -106,6 +106,36 @@ func TestPattern_PrintsARowForEachLocation(t *testing.T) {
 	}
 }
 
+// For L2, an MP server also counts the keys that it did not have.
+func TestPattern_DeleteFailsIfNoServerHasThePrompt(t *testing.T) {
+	const absent = `{"requested":4,"affected":4,"warnings":["delete probably did nothing: the index listed none"]}`
+	for second, wantCode := range map[string]int{
+		absent:                         exitFailed,
+		`{"requested":4,"affected":4}`: 0,
+		`{"requested":4,"skipped":4}`:  0,
+	} {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			response := `{"node_id":"n1","leader":{"node_id":"n1"},"plane":"mp_servers","servers":2}`
+			var request fleetRequest
+			switch _ = json.NewDecoder(r.Body).Decode(&request); {
+			case r.URL.Path == "/instances":
+				response = `{"instances":[{"instance_id":"mp-1"},{"instance_id":"mp-2"}]}`
+			case request.Instance == "mp-1":
+				response = absent
+			case request.Instance == "mp-2":
+				response = second
+			}
+			_, _ = io.WriteString(w, response)
+		}))
+		t.Cleanup(server.Close)
+		code, stdout, stderr := kvctrld("delete", "mp-*", "--tokens=1,2", "--model=m", "--ranks=1", "--tenant=t",
+			"--addr", server.URL)
+		if code != wantCode || strings.Contains(stderr, "no instance has the prompt") != (wantCode != 0) {
+			t.Errorf("%s: got exit code %d, %q and %q, want %d", second, code, stdout, stderr, wantCode)
+		}
+	}
+}
+
 func TestPattern_IDWithWildcardNamesOneEngine(t *testing.T) {
 	url := startFakeFleet(t, []string{"a*", "ab"}, func(r fleetRequest) string {
 		if r.Instance != "a*" {
