@@ -60,7 +60,8 @@ func (w *watch) observe(report pluginwire.Report, info registry.WorkerInfo, canA
 		switch {
 		case isSameRun && w.registered == info.Registered:
 			s = w.streams[location]
-		case !isSameRun && uptime <= hitrate.Window: // A new process starts at 0.
+		case !isSameRun && uptime <= hitrate.Window && info.SyncState == registry.SyncNone:
+			// A new process starts at 0, unless a full sync replaces its earlier events, as after a restore.
 			s = stream{}
 		}
 		switch {

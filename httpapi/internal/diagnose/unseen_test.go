@@ -174,6 +174,26 @@ func TestReportUnseen_FindsNothingInAHealthyHour(t *testing.T) {
 	})
 }
 
+// The events of a young engine went to the cluster's former state, so none is missing until it sends another.
+func TestReportUnseen_FindsNothingAfterAWipeOrRestore(t *testing.T) {
+	for _, change := range []string{"wiped", "restored"} {
+		withReportingFleet(t, 1, func(t *testing.T, f *reportingFleet) {
+			w := f.start("a", 0, "builtin@0", 256)
+			w.sent = 40
+			f.deliver(w)
+			time.Sleep(time.Minute)
+			if change == "wiped" {
+				f.reg = registry.New(registry.Options{})
+			} else {
+				f.reg.MarkAllLossy(virtualMicros())
+			}
+			f.register(w, true)
+			wantUnseen(t, change+", idle", f.run(10*time.Minute, noTraffic))
+			wantUnseen(t, change+", blocked", f.run(80*time.Second, func() { w.sent++ }), "a events_missing problem")
+		})
+	}
+}
+
 func TestReportUnseen_FindsMissingEvents(t *testing.T) {
 	withReportingFleet(t, 1, func(t *testing.T, f *reportingFleet) {
 		healthy, blocked := f.start("healthy", 0, "builtin@0", 256), f.start("a", 1, "builtin@0", 256)
