@@ -45,11 +45,18 @@ def running_engine(policy: str) -> Iterator[Any]:
 
 
 def store(engine: Any, numbers: range) -> None:
+    """Waits for each write, because a policy sees a chunk only once it is on the disk."""
     disk = engine.storage_manager.storage_backends[DISK]
-    for number in numbers:
-        engine.store(tokens=prompt(number))
+    submit = disk.submit_put_task
+
+    def write(*args: Any, **kwargs: Any) -> None:
+        submit(*args, **kwargs)
         while disk.disk_worker.put_tasks:
             asyncio.run_coroutine_threadsafe(asyncio.sleep(0.001), disk.loop).result()
+
+    with mock.patch.object(disk, "submit_put_task", write):
+        for number in numbers:
+            engine.store(tokens=prompt(number))
 
 
 def command(engine: Any, number: int, target: str) -> None:
@@ -103,7 +110,10 @@ class EvictionTest(unittest.TestCase):
         self.assertLessEqual(len(checked), MAX_CHECKS * CHUNKS)
         self.assertNotIn(threading.current_thread(), deleters)
         self.assertEqual(hits(pinned), [CHUNKS // 2] * 2)
-        self.assertEqual(hits(range(99 + prompts, 100 + prompts)), [PROMPT_CHUNKS] * 2)
+        newest = [key for _, _, key in engine.token_database.process_tokens(prompt(99 + prompts))]
+        on_disk = newest[-1:] if engine.config.cache_policy == "MRU" else newest  # There, each chunk evicts the one before.
+        for location, keys in (CPU, newest), (DISK, on_disk):
+            self.assertTrue(all(map(engine.storage_manager.storage_backends[location].contains, keys)), location)
 
         command(engine, 0, ";unpin-all")
         store(engine, range(200, 200 + prompts))
