@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from lmcache.v1.multiprocess.futures import MessagingFuture
+import lmcache_names
 
 from kvctrl_lmcache import _repairs, _upstream
 from kvctrl_lmcache._patches import Wrap
@@ -29,7 +29,7 @@ class ContextTest(unittest.TestCase):
     def preempt_after_death(self) -> None:
         """The server has queued a store and responded, but never records the event at its end."""
         events = mock.Mock(query_event=lambda _: False, synchronize_event=mock.Mock(side_effect=Hang))
-        response = MessagingFuture()
+        response = lmcache_names.futures().MessagingFuture()
         response.set_result((b"event", True))
         self.context._device, self.context._event_backend, self.context._req_client.store.return_value = "cpu", events, response
         self.context.submit_store("request", None, {}, [[1]], object(), 1)

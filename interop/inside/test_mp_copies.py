@@ -18,6 +18,7 @@ from lmcache import lmcache_native
 from lmcache.integration.vllm.kv_cache_group_edits import apply_kv_cache_group_edits
 from lmcache.integration.vllm.kv_cache_groups import create_engine_group_infos_from_vllm
 from lmcache.integration.vllm.utils import translate_vllm_kv_cache_layout
+from lmcache.v1.multiprocess import object_group_transfer
 from lmcache.v1.multiprocess.object_group_transfer import downsample_and_stage_block_ids, transfer_kv_per_object_group
 from lmcache.v1.platform.devices.cpu.cache_context import CPUCacheContext
 from vllm.v1 import kv_cache_interface as vllm
@@ -66,6 +67,8 @@ class Cache:
                    for layer in layers.values()]
         groups = create_engine_group_infos_from_vllm(config, layers, layout_hints=hints)
         self._context = CPUCacheContext(handles, CHUNK_TOKENS, hints, groups)
+        if hasattr(object_group_transfer, "build_dma_contexts"):  # From 0.6.0, a server does this when a rank registers.
+            object_group_transfer.build_dma_contexts(self._context, None)
 
     def blocks(self) -> torch.Tensor:
         """Returns a copy of all bytes, by block and layer."""
@@ -76,7 +79,7 @@ class Cache:
         chunks = []
         for _ in range(CHUNKS):
             data = torch.zeros(size, dtype=torch.uint8)
-            chunks.append(SimpleNamespace(raw_tensor=data, get_size=lambda: size, parent=lambda: None))
+            chunks.append(SimpleNamespace(raw_tensor=data, get_size=lambda: size, parent=lambda: None, get_l1_manager=lambda: None))
         self._transfer(blocks, chunks, 1, 0, lmcache_native.TransferDirection.D2H)
         return chunks
 

@@ -18,6 +18,10 @@ def contiguity() -> ModuleType:
     return _either("lmcache.v1.common.kv_format.contiguity", "lmcache.v1.gpu_connector.kv_format.contiguity")
 
 
+def futures() -> ModuleType:
+    return _either("lmcache.v1.transport.futures", "lmcache.v1.multiprocess.futures")
+
+
 def memory_management() -> ModuleType:
     return _either("lmcache.v1.common.memory_management", "lmcache.v1.memory_management")
 
