@@ -15,7 +15,7 @@ from release import Release
 
 L1_GB = 0.125  # P2P requires a whole number of pages.
 CHUNK_KIB = 64  # on each of the engine's two workers
-NAME = "coordinator.interop"  # the host name under which the servers reach the coordinator
+NAME = "coordinator.internal"  # the host name under which the servers reach the coordinator
 
 
 class MPServer:
