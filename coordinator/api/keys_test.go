@@ -74,7 +74,8 @@ func TestKeys_ListedKeysReleaseAPromptOneByOne(t *testing.T) {
 		withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 			prompt := sequence(12)
 			named := f.chunksOf(prompt)
-			mustSend(t, r, "POST", "/cache/pins", `{"model_name":"m","world_size":2,"token_ids":`+tokensJSON(prompt)+`}`)
+			mustSend(t, r, "POST", "/cache/pins",
+				`{"model_name":"m","world_size":2,"token_ids":`+tokensJSON(prompt)+`}`)
 			for i := range slices.Backward(named) {
 				body := strings.ReplaceAll(keysBody(named[i:i+1], ""), `"m"`, `"m","tags":`+tags)
 				mustSend(t, r, "DELETE", "/cache/pins", body)
