@@ -337,6 +337,7 @@ func TestLivenessTask_ClockIsSetBack(t *testing.T) {
 			t.Error("the worker expired 4.5 s after the jump, want it registered for 5 s")
 		}
 		time.Sleep(3 * time.Second)
+		synctest.Wait() // The pass that follows the last probe is due at this very moment.
 		if _, known := log.Registry().Worker(workerRef("i")); known {
 			t.Error("the worker is registered 7.5 s after the jump, want it expired")
 		}
