@@ -161,8 +161,7 @@ func (f *fixture) startEngine(instance string, replies ...replyFunc) (workers []
 			w = startWorker(f.t, 0, reply)
 		} else {
 			w = newWorker(reply)
-			f.dialer.workers = append(f.dialer.workers, w)
-			w.port = int64(len(f.dialer.workers))
+			f.dialer.add(w)
 		}
 		f.register(instance, int64(rank), w.port, w.peerURL())
 		workers = append(workers, w)

@@ -114,12 +114,24 @@ func (w *worker) recordSender(routingID []byte) {
 // fakeDialer delivers requests to workers without using sockets. It refuses all other addresses.
 type fakeDialer struct {
 	t       *testing.T
+	mu      sync.Mutex // Engines can start while commands run.
 	workers []*worker
+}
+
+// add gives a worker the next port.
+func (d *fakeDialer) add(w *worker) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.workers = append(d.workers, w)
+	w.port = int64(len(d.workers))
 }
 
 // Request implements Dialer.
 func (d *fakeDialer) Request(ctx context.Context, addr string, command []byte) ([]byte, error) {
-	for _, w := range d.workers {
+	d.mu.Lock()
+	workers := d.workers
+	d.mu.Unlock()
+	for _, w := range workers {
 		if addr == w.peerURL() {
 			if reply := w.handle(d.t, command); reply != nil {
 				return reply, nil

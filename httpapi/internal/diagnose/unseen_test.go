@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -24,11 +25,11 @@ import (
 // reportingFleet is a single replica with its workers, in virtual time.
 type reportingFleet struct {
 	t         *testing.T
-	reg       *registry.Registry
+	reg       atomic.Pointer[registry.Registry]
 	finder    *promptkeys.Finder
 	collector *reports.Collector
 	workers   map[registry.WorkerRef]*reportingWorker
-	hasLeader bool
+	hasLeader atomic.Bool
 }
 
 // reportingWorker is one process. Its events are queued until deliver is called.
@@ -49,13 +50,14 @@ func (*reportingFleet) CallMember(context.Context, string, string, []byte) ([]by
 
 func withReportingFleet(t *testing.T, eventConnections int, test func(*testing.T, *reportingFleet)) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &reportingFleet{t: t, reg: registry.New(registry.Options{}), hasLeader: true,
-			workers: map[registry.WorkerRef]*reportingWorker{}}
+		f := &reportingFleet{t: t, workers: map[registry.WorkerRef]*reportingWorker{}}
+		f.reg.Store(registry.New(registry.Options{}))
+		f.hasLeader.Store(true)
 		var err error
 		f.finder, err = promptkeys.New(promptkeys.Options{})
 		testutil.Must(t, err)
-		f.collector = reports.New(reports.Options{Members: f, Registry: func() *registry.Registry { return f.reg },
-			IsCurrent: func() bool { return f.hasLeader }, EventConnections: func() int { return eventConnections }})
+		f.collector = reports.New(reports.Options{Members: f, Registry: f.reg.Load,
+			IsCurrent: f.hasLeader.Load, EventConnections: func() int { return eventConnections }})
 		go f.collector.Serve(t.Context())
 		test(t, f)
 	})
@@ -82,12 +84,12 @@ func (f *reportingFleet) start(name string, rank int64, profile string, chunkSiz
 }
 
 func (f *reportingFleet) register(w *reportingWorker, byHeartbeat bool) {
-	f.reg.Register(registry.Registration{WorkerRef: w.ref, IP: w.ref.Instance, Port: 1 + w.ref.Worker,
+	f.reg.Load().Register(registry.Registration{WorkerRef: w.ref, IP: w.ref.Instance, Port: 1 + w.ref.Worker,
 		At: virtualMicros(), ByHeartbeat: byHeartbeat})
 }
 
 func (f *reportingFleet) deliver(w *reportingWorker) {
-	f.reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w.ref, Location: registry.CPULocation},
+	f.reg.Load().ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w.ref, Location: registry.CPULocation},
 		Keys: make([]registry.Key, w.sent-w.delivered), Evict: make(registry.Bitmap, w.sent-w.delivered),
 		First: w.delivered, Numbered: true, At: virtualMicros()})
 	w.delivered = w.sent
@@ -109,9 +111,9 @@ func (f *reportingFleet) run(d time.Duration, traffic func()) (found []problem.F
 					Events: map[string]int64{registry.CPULocation: w.sent}})
 			}
 		}
-		f.reg.ApplyLivenessReport(liveness)
+		f.reg.Load().ApplyLivenessReport(liveness)
 	}
-	ReportUnseen(f.collector, f.finder, f.reg.Instances(), time.Now(),
+	ReportUnseen(f.collector, f.finder, f.reg.Load().Instances(), time.Now(),
 		func(finding problem.Finding) { found = append(found, finding) })
 	return found
 }
@@ -151,17 +153,17 @@ func TestReportUnseen_FindsNothingInAHealthyHour(t *testing.T) {
 		returning := f.start("returning", 0, "builtin@0", 256)
 		returning.sent = 40
 		for step := range 360 {
-			f.hasLeader = step < 60 || step >= 72
+			f.hasLeader.Store(step < 60 || step >= 72)
 			switch rolledOut := (step - 180) / 12; {
 			case step == 120:
-				f.reg.Deregister(returning.ref, virtualMicros())
+				f.reg.Load().Deregister(returning.ref, virtualMicros())
 				f.register(returning, true)
 			case step >= 180 && step%12 == 0 && rolledOut < len(names):
 				start(names[rolledOut])
 			}
 			found := f.run(10*time.Second, func() {
 				for _, w := range f.workers {
-					if f.hasLeader {
+					if f.hasLeader.Load() {
 						f.deliver(w)
 					}
 					if rng.IntN(100) < percentBusy[w.ref.Instance] {
@@ -183,9 +185,9 @@ func TestReportUnseen_FindsNothingAfterAWipeOrRestore(t *testing.T) {
 			f.deliver(w)
 			time.Sleep(time.Minute)
 			if change == "wiped" {
-				f.reg = registry.New(registry.Options{})
+				f.reg.Store(registry.New(registry.Options{}))
 			} else {
-				f.reg.MarkAllLossy(virtualMicros())
+				f.reg.Load().MarkAllLossy(virtualMicros())
 			}
 			f.register(w, true)
 			wantUnseen(t, change+", idle", f.run(10*time.Minute, noTraffic))
