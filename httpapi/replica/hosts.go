@@ -43,7 +43,7 @@ func hasProxyHeader(r *http.Request) bool {
 	return slices.ContainsFunc(proxyHeaders, func(name string) bool { return len(r.Header.Values(name)) > 0 })
 }
 
-// isDirectLocalClient reports whether a request comes from a loopback address, and has passed no proxy that says so.
+// isDirectLocalClient reports whether a request comes from a loopback address, and has no proxy's headers.
 func isDirectLocalClient(r *http.Request) bool {
 	client, err := netip.ParseAddrPort(r.RemoteAddr)
 	return err == nil && client.Addr().Unmap().IsLoopback() && !hasProxyHeader(r)

@@ -100,7 +100,7 @@ REPAIRS = (
            Wrap("P2PBackend.__init__", "_peers._nixl.create_backend")),
     Repair(ENGINE, "One failed handshake ends all later ones, and a failed connection is never replaced",
            Wrap("NixlChannel._async_init_loop", "_peers._server.serve_handshakes")),
-    Repair(ENGINE, "A handshake unpickles what it receives, so whoever reaches its port can run code",
+    Repair(ENGINE, "A handshake unpickles what it receives, so any client of its port can run code",
            Wrap("NixlAgentWrapper.__init__", "_peers._descriptors.create_agent")),
     Repair(ENGINE, "A handshake that fails leaks its socket",
            Wrap("NixlChannel.async_lazy_init_peer_connection", "_peers._zmq.initiate_handshake", "p2p")),
