@@ -10,8 +10,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import re
-import signal
 import subprocess
 import threading
 import urllib.error
@@ -27,7 +25,7 @@ from real_vllm.chat import random_text
 from real_vllm.client import TIMEOUT_SECONDS, call, is_healthy, metric_sum
 from real_vllm.in_process_recipe import Recipe
 from real_vllm.install import Router
-from real_vllm.launcher import Launcher, wait_healthy
+from real_vllm.launcher import Launcher, begin_shutdown, wait_healthy
 from real_vllm.manual import ROOT
 from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import eventually, expect
@@ -122,7 +120,7 @@ class APIsTest:
         endless = {"prompt": "Once", "max_tokens": 1500, "ignore_eos": True, "stream": True}
         with send(self._engine_url, "/v1/completions", endless) as stream:
             stream.readline()
-            os.kill(self._server_pid(), signal.SIGTERM)
+            begin_shutdown(self._engine)
             eventually("whether the engine has begun to drain", self._refuses_to_render, True)
             expect("whether it passes its health check", is_healthy(f"{self._engine_url}/health"), True)
             for is_streamed in True, False:
@@ -134,13 +132,6 @@ class APIsTest:
         failovers = router.log().count(f"failed on {self._engine_url} (attempt 1/2): status 500")
         expect("whether a request has failed over from the draining engine", failovers > 0, True)
         print(f"  drain: all {2 * len(conversations)} requests were served, {failovers} of them after a server error", flush=True)
-
-    def _server_pid(self) -> int:
-        """Returns the PID of vLLM's API server.
-
-        self._engine is only a client of the fork server. A signal to it would kill the engine instead of draining it.
-        """
-        return int(re.findall(r"APIServer pid=(\d+)", self._engine.log())[0])
 
     def _refuses_to_render(self) -> bool:
         try:

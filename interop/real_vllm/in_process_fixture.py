@@ -14,7 +14,7 @@ import release
 from cluster import Cluster
 from processes import GaveUp, Ports, Process, wait_until
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS, Recipe
-from real_vllm.launcher import Launcher, wait_healthy
+from real_vllm.launcher import Launcher, begin_shutdown, wait_healthy
 from real_vllm.model import CHUNK_TOKENS, Model
 from real_vllm.outputs import PROMPT_CHUNKS, CheckFailed, Engine, OutputChecker, Prompt, eventually, expect, must_fail
 from real_vllm.probes import Probes
@@ -99,6 +99,9 @@ class InProcessFixture:
         self._processes.pop(engine).terminate()
         if engine in self._second_nodes:
             self._second_nodes.pop(engine).terminate()
+
+    def begin_shutdown(self, engine: Engine) -> None:
+        begin_shutdown(self._processes[engine])
 
     def kill_engine(self, engine: Engine) -> None:
         self.send_signal(engine, signal.SIGKILL)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import signal
 from collections.abc import Sequence
 
 from cluster_files import inherited_environment
@@ -105,6 +106,11 @@ class Launcher:
             self._fork_server = Process("the fork server", [*script, "serve", socket], log, {"PYTHONHASHSEED": "0"} | env, self.run_dir, answers=True)
             self._fork_server.answer(START_TIMEOUT_SECONDS)
         return [*script, "run", socket, *command]
+
+
+def begin_shutdown(engine: Process) -> None:
+    """Sends SIGTERM to vLLM's API server. The process itself may be a client of the fork server, which would kill the engine at once."""
+    os.kill(int(re.findall(r"APIServer pid=(\d+)", engine.log())[0]), signal.SIGTERM)
 
 
 def wait_healthy(process: Process, url: str) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import random
-import signal
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -129,7 +128,7 @@ class ServedTest:
             fleet.check_counts("after a failover")
             fleet.fixture.cluster.start()
             self._chat(fleet, [b.url], 1)
-            fleet.fixture.send_signal(b, signal.SIGTERM)  # Its deregistration must report the requests since its last heartbeat.
+            fleet.fixture.begin_shutdown(b)  # Its deregistration must report the requests since its last heartbeat.
             eventually("registered workers", lambda: fleet.fixture.cluster.endpoint.request("GET", "/admin/status")[1].get("workers"), 1)
             fleet.stop(b)
             self._chat(fleet, [fleet.add_engine("small-b-again", instance=b.name).url], 1)
