@@ -119,6 +119,23 @@ class DirectoriesTest(unittest.TestCase):
             self.close(disk)
         self.assertEqual(os.listdir(disk.path), [_locks.NAME])
 
+    def test_rank_that_exits_in_order_ends_its_lease(self) -> None:
+        disk: Any = mock.Mock(path=str(self.root), max_cache_size=0)
+        with mock.patch.object(_locks, "_reach", return_value="another mount"):
+            _directories.create_disk(mock.Mock(), lambda _: None, disk)
+        self.assertEqual(list(_directories.abandoned(self.own)), [])
+        self.close(disk)
+        self.assertEqual(list(_directories.abandoned(self.own)), [disk.path])
+
+    def test_rank_starts_on_a_full_disk_and_takes_its_directory_later(self) -> None:
+        disk: Any = mock.Mock(path=str(self.root), max_cache_size=0)
+        with mock.patch.object(os, "write", side_effect=OSError(errno.ENOSPC, "full")), self.assertLogs("kvctrl_lmcache", "WARNING"):
+            _directories.create_disk(mock.Mock(), lambda _: None, disk)
+        self.assertEqual(os.listdir(self.root), [])
+        _directories.restore(disk)
+        self.assertEqual(os.listdir(disk.path), [_locks.NAME])
+        self.close(disk)
+
     def close(self, disk: Any) -> None:
         _directories.close_disk(lambda _: None, disk)
         for thread in threading.enumerate():

@@ -22,6 +22,7 @@ from . import _locks
 NAME = re.compile(r"kvctrl-[0-9a-f]{32}")
 SWEEP_SECONDS = 60.0  # In a rolling update, the old engine exits after the new one has started.
 RENEW_SECONDS = 60.0
+NO_ROOM = errno.ENOSPC, errno.EDQUOT
 
 _logger = logging.getLogger(__package__)
 
@@ -32,12 +33,18 @@ class _Claim:
     def __init__(self, path: str) -> None:
         self.path = path
         self.is_released = threading.Event()
-        self._lock = lock_new(path)
+        self._lock: int | None = None
 
-    def restore(self) -> None:
-        """If several threads try at once, all but one fail."""
+    def take(self) -> None:
+        """Creates the directory. If several threads try at once, all but one fail."""
         self._lock, old = lock_new(self.path), self._lock
         _close(old)
+
+    def release(self) -> None:
+        if self._lock is not None and not self.is_released.is_set():
+            with contextlib.suppress(OSError):
+                _locks.end(self._lock)
+        self.is_released.set()
 
     def keep(self, forget_chunks: Callable[[], None]) -> None:
         while not self.is_released.wait(RENEW_SECONDS):
@@ -47,7 +54,7 @@ class _Claim:
                 except FileNotFoundError:
                     if not os.path.exists(self.path):  # Someone has emptied local_disk, or the rank was frozen for longer than its lease.
                         forget_chunks()
-                        self.restore()
+                        self.take()
         _close(self._lock)
 
     def sweep_others(self, needs_room: bool) -> None:
@@ -63,28 +70,37 @@ _claims: WeakKeyDictionary[DiskBackend, _Claim] = WeakKeyDictionary()
 def create_disk(forget: Callable[[DiskBackend], None], original: Callable[..., None], disk: DiskBackend, *args: object, **kwargs: object) -> None:
     """It calls forget if the rank loses its directory."""
     original(disk, *args, **kwargs)
-    root, path = disk.path, new_path(disk.path)
-    try:
-        claim = _Claim(path)
-    except OSError:  # The files of earlier runs may have filled the disk.
-        sweep(path)
-        claim = _Claim(path)
-    disk.path, _claims[disk] = path, claim
+    root, claim = disk.path, _Claim(new_path(disk.path))
+    if not _finds_room(claim):  # The files of earlier runs may have filled the disk.
+        sweep(claim.path)
+        if not _finds_room(claim):
+            _logger.warning("kvctrl-lmcache: %s is full, so this rank stores nothing there until it has room", root)
+    disk.path, _claims[disk] = claim.path, claim
     needs_room = shutil.disk_usage(root).free < disk.max_cache_size
     threading.Thread(target=claim.keep, args=(lambda: forget(disk),), name="kvctrl-disk", daemon=True).start()
     threading.Thread(target=claim.sweep_others, args=(needs_room,), name="kvctrl-disk", daemon=True).start()
 
 
+def _finds_room(claim: _Claim) -> bool:
+    try:
+        claim.take()
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        return False
+    return True
+
+
 def close_disk(original: Callable[..., None], disk: DiskBackend) -> None:
     original(disk)
-    _claims[disk].is_released.set()
+    _claims[disk].release()
 
 
 def restore(disk: DiskBackend) -> None:
-    """Creates the rank's directory again if someone has emptied local_disk."""
+    """Creates the rank's directory if someone has emptied local_disk, or if that was full at the start."""
     if not os.path.exists(disk.path):
         with contextlib.suppress(OSError):
-            _claims[disk].restore()
+            _claims[disk].take()
 
 
 def new_path(root: str) -> str:
@@ -99,7 +115,7 @@ def lock_new(path: str) -> int | None:
         try:
             lock = _locks.acquire(draft)
         except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            if error.errno in NO_ROOM:
                 raise
             _logger.warning("kvctrl-lmcache cannot lock %s, so you must delete it after this engine has exited: %s", path, error)
         os.rename(draft, path)

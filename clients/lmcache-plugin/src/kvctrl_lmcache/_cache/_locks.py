@@ -2,7 +2,7 @@
 
 A rank locks a file there while it runs. A free lock is proof only within the lock's reach: FUSE mounts, NFS with nolock and Lustre with
 localflock keep their locks on one machine. The file therefore names that reach. For the ranks outside it, it is a lease, which its
-owner renews by touching it.
+owner renews by touching it, and ends if it exits in order.
 """
 
 import fcntl
@@ -12,6 +12,7 @@ from pathlib import Path
 NAME = "lock"
 LEASE_SECONDS = 900.0
 LOCAL = "local"  # the reach on a file system that only one machine can mount. It survives a reboot.
+ENDED = "ended"  # It overwrites the beginning of the reach, so it needs no room on the disk.
 LOCAL_FILE_SYSTEMS = {"bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "ramfs", "tmpfs", "xfs", "zfs"}
 
 
@@ -37,12 +38,17 @@ def renew(directory: str) -> float:
     return os.stat(path).st_mtime
 
 
+def end(lock: int) -> None:
+    os.pwrite(lock, ENDED.encode(), 0)
+    os.fsync(lock)
+
+
 def has_exited(directory: str, now: float) -> bool:
     try:
         with open(os.path.join(directory, NAME), errors="replace") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             reach = lock.read(256)
-            if (reach or LOCAL) == _reach(lock.fileno()):  # An empty file, as 0.16 wrote it, is no lease.
+            if reach.startswith(ENDED) or (reach or LOCAL) == _reach(lock.fileno()):  # An empty file, as 0.16 wrote it, is no lease.
                 return True
             return bool(reach) and now - os.fstat(lock.fileno()).st_mtime > LEASE_SECONDS
     except OSError:
