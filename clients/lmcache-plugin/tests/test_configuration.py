@@ -13,9 +13,10 @@ from kvctrl_lmcache._worker import _configuration, _hashing
 
 
 def configured(engine_id: str = "1f", name: str = "", ports: int = 1, tensor: int = 1, stages: int = 1, use_mla: bool = True,
-               extra: object = None) -> Any:
+               extra: object = None, reserve: float = 0) -> Any:
     config: Any = SimpleNamespace(lmcache_instance_id=name or f"lmcacheengineconfig_{uuid.uuid4().hex}", extra_config=extra, enable_p2p=False,
-                                  enable_controller=True, enable_async_loading=False, lmcache_worker_ports=list(range(ports)))
+                                  enable_controller=True, enable_async_loading=False, lmcache_worker_ports=list(range(ports)),
+                                  reserve_local_cpu_size=reserve)
     parallel = SimpleNamespace(world_size=tensor * stages, pipeline_parallel_size=stages, data_parallel_rank_local=0)
     vllm: Any = SimpleNamespace(model_config=SimpleNamespace(use_mla=use_mla), parallel_config=parallel,
                                 kv_transfer_config=SimpleNamespace(engine_id=engine_id))
@@ -52,6 +53,7 @@ class MLATest(unittest.TestCase):
     def test_other_engines_keep_their_settings(self) -> None:
         self.assertIsNone(configured(tensor=2).extra_config)
         self.assertIsNone(configured(use_mla=False).extra_config)
+        self.assertIsNone(configured(reserve=10).extra_config)
         for extra in {"save_only_first_rank": True}, {"first_rank_max_local_cpu_size": 100}:
             self.assertEqual(configured(extra=extra).extra_config, extra)
 
@@ -76,6 +78,12 @@ class HashTest(unittest.TestCase):
         want = subprocess.check_output([sys.executable, "-c", "print(hash('0'))"], env=os.environ | {_hashing.VARIABLE: "0"})
         self.assertEqual(self.first_hash("builtin", None), int(want))
         self.assertEqual(self.first_hash("xxhash_cbor", None), "0")
+
+    def test_a_database_for_statistics_leaves_the_engines_keys_alone(self) -> None:
+        for before, want in (7, 7), (0, "random"):
+            module = SimpleNamespace(NONE_HASH=before)
+            _hashing.create_database(module, lambda *_, module=module: setattr(module, "NONE_HASH", "random"), SimpleNamespace())
+            self.assertEqual(module.NONE_HASH, want)
 
     def test_keys_that_lookups_could_already_find_stay(self) -> None:
         self.assertEqual(self.first_hash("builtin", "123"), "123")

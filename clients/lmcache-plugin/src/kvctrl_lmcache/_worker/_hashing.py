@@ -17,6 +17,10 @@ BUILTIN_HASH_OF_SEED = 5313149338359954478  # hash("0") with that seed, which on
 def create_database(module: Any, original: Callable[..., None], database: TokenDatabase, config: Config | None = None,
                     metadata: Metadata | None = None) -> None:
     """vLLM has a fixed seed of its own for SHA-256, and other programs begin their chains with 0."""
+    if config is None and (first_hash := module.NONE_HASH):  # enable_chunk_statistics would replace the engine's.
+        original(database, config, metadata)
+        module.NONE_HASH = first_hash
+        return
     is_vllm = metadata is not None and metadata.engine_id is not None
     if VARIABLE in os.environ or config is None or not is_vllm or config.pre_caching_hash_algorithm.startswith("sha256"):
         return original(database, config, metadata)

@@ -12,8 +12,10 @@ from .._lmcache import Config, ParallelConfig, VllmConfig
 def choose_storing_ranks(config: Config, vllm_config: VllmConfig) -> None:
     """Turns save_only_first_rank off where it would save no memory, or cannot work. With it, a long hit can exhaust the GPU's memory."""
     extra, parallel = config.extra_config or {}, vllm_config.parallel_config
-    is_chosen = "save_only_first_rank" in extra or "first_rank_max_local_cpu_size" in extra and parallel.world_size == 1
-    if vllm_config.model_config.use_mla and not is_chosen and (parallel.world_size == 1 or parallel.pipeline_parallel_size > 1):
+    if not vllm_config.model_config.use_mla or "save_only_first_rank" in extra:
+        return
+    is_needed = "first_rank_max_local_cpu_size" in extra or config.reserve_local_cpu_size  # LMCache ignores both without it.
+    if parallel.pipeline_parallel_size > 1 or parallel.world_size == 1 and not is_needed:
         config.extra_config = extra | {"save_only_first_rank": False}
 
 
