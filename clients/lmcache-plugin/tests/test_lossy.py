@@ -65,11 +65,12 @@ class RankTest(unittest.TestCase):
         _cpu.set_lossy(page, True)
         self.assertFalse(_cpu.is_lossy(_cpu.allocate(lambda *_: page, Memory("").backend, None, None)))
 
-    def test_the_scheduler_learns_whether_a_hit_is_lossy(self) -> None:
+    def test_the_scheduler_learns_where_the_lossy_chunks_of_a_hit_end(self) -> None:
         memory: Any = Memory("abc")
         memory.keys_in_request = []
-        _cpu.set_lossy(memory.hot_cache["c"], True)
+        _cpu.set_lossy(memory.hot_cache["b"], True)
         engine = mock.Mock(use_layerwise=False, config=SimpleNamespace(local_disk=None))
+        engine.token_database.process_tokens = lambda tokens, **_: [(n, n + 1, key(chunk)) for n, chunk in enumerate(tokens)]
 
         def look_up(_engine: object, chunks: str, *_: object) -> int:
             return sum(_lookups.memory_contains(mock.Mock(), memory, key(chunk), pin=True) for chunk in chunks)
@@ -80,7 +81,7 @@ class RankTest(unittest.TestCase):
             _notes.send_notes(lambda *args: responses.append(args[-1]), None, b"", hit.to_bytes(4, "big"))
             return responses
 
-        for chunks, want in ("abc", [{_lossy.NOTE: True}]), ("ab", []):
+        for chunks, want in ("abc", [{_lossy.NOTE: 2}]), ("a", []):
             with self.subTest(chunks), _notes.collecting() as notes:
                 self.assertEqual(_notes.receive_notes(ask_rank, None, chunks), [len(chunks).to_bytes(4, "big")])
                 self.assertEqual(notes, want)
@@ -92,16 +93,22 @@ class RankTest(unittest.TestCase):
 
 
 class SchedulerTest(unittest.TestCase):
-    LOSSY = [{}, {_lossy.NOTE: True}]  # on the second rank
+    LOSSY = [{}, {_lossy.NOTE: 256}]  # on the second rank
 
     def test_an_exact_hit_changes_nothing(self) -> None:
         request = Request([])
-        self.assertEqual((_lossy.admit_load(request.view, 512), _lossy.is_affected(request.view), request.block_hashes), (512, False, ["tenant"]))
+        self.assertEqual((_lossy.admit_load(request.view, 0, 512), _lossy.is_affected(request.view), request.block_hashes), (512, False, ["tenant"]))
+
+    def test_lossy_chunks_matter_only_if_they_are_loaded(self) -> None:
+        for computed, is_affected in (240, True), (256, False), (512, False):
+            request = Request(self.LOSSY)
+            _lossy.admit_load(request.view, computed, 512)
+            self.assertIs(_lossy.is_affected(request.view), is_affected)
 
     def test_lossy_requests_share_blocks_only_with_each_other(self) -> None:
         first, second = Request(self.LOSSY), Request(self.LOSSY)
         for request in first, second:
-            self.assertEqual([_lossy.admit_load(request.view, 512) for _ in range(2)], [None, 512])
+            self.assertEqual([_lossy.admit_load(request.view, 0, 512) for _ in range(2)], [None, 512])
             _lossy.record_hit(request.view, [])  # It is preempted, and the chunk is deleted.
             self.assertTrue(_lossy.is_affected(request.view))
         self.assertEqual(first.block_hashes, second.block_hashes)
@@ -110,4 +117,4 @@ class SchedulerTest(unittest.TestCase):
     def test_a_prefiller_computes_the_prompt_instead(self) -> None:
         for name in "do_remote_decode", "disagg_spec":
             request = Request(self.LOSSY, **{name: True})
-            self.assertEqual((_lossy.admit_load(request.view, 512), _lossy.is_affected(request.view)), (0, False))
+            self.assertEqual((_lossy.admit_load(request.view, 0, 512), _lossy.is_affected(request.view)), (0, False))

@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 from kvctrl_lmcache._cache import _notes
-from kvctrl_lmcache._peers import _deferral
+from kvctrl_lmcache._peers import _deferral, _slots
 
 CHUNK, TIMEOUT_SECONDS = 4, 3
 TOKENS = list(range(2 * CHUNK + 1))
@@ -47,10 +47,10 @@ class DeferralTest(unittest.TestCase):
     def plan(self, deferred: Any, computed_tokens: int = 0, length: int = len(TOKENS)) -> Any:
         return self.deferrals.plan(deferred, TOKENS[:length], computed_tokens).get(_deferral.READ)
 
-    def start(self, deferred: Any, computed_tokens: int = 0) -> bool:
+    def start(self, deferred: Any, computed_tokens: int = 0, hit: int = 0) -> bool:
         """Looks a request up. If that asks for a read, the second of two ranks starts one."""
         notes = [{}, {_deferral.READING: [deferred.request_id]}] if self.plan(deferred, computed_tokens) else []
-        return self.deferrals.defer(deferred, notes)
+        return self.deferrals.defer(deferred, hit, notes)
 
     def test_engine_without_the_setting_has_none(self) -> None:
         self.assertIsNone(_deferral.of(mock.Mock(config=SimpleNamespace())))
@@ -72,6 +72,25 @@ class DeferralTest(unittest.TestCase):
             self.start(deferred := request())
             self.assertFalse(self.deferrals.is_waiting(deferred))
         self.client.clear_lookup_status.assert_not_called()
+
+    def test_a_hit_is_looked_up_again_because_the_rank_has_released_it(self) -> None:
+        self.start(deferred := request(), hit=CHUNK)
+        self.assertFalse(self.deferrals.is_waiting(deferred))
+        self.client.clear_lookup_status.assert_called_once_with("r")
+        self.assertFalse(self.start(deferred))
+
+    def test_request_keeps_its_slot_while_kvctrl_answers_but_not_during_a_transfer(self) -> None:
+        scheduler, deferred = SimpleNamespace(max_num_active_reqs=3), request()
+        self.ranks = [{_deferral.READING: ["r"]}]
+
+        def slots_after(examine: Any) -> Any:
+            slots = _slots.schedule(lambda _: examine(deferred) and scheduler.max_num_active_reqs, scheduler)
+            self.assertEqual(scheduler.max_num_active_reqs, 3)
+            return slots
+
+        self.assertEqual([slots_after(self.start), slots_after(self.deferrals.is_waiting)], [2, 2])
+        self.clock.monotonic.return_value += _deferral.KEEP_SLOT_SECONDS
+        self.assertEqual(slots_after(self.deferrals.is_waiting), 3)
 
     def test_a_step_has_one_poll_however_many_requests_wait_end_or_arrive(self) -> None:
         waiting: list[Any] = []

@@ -5,6 +5,7 @@ Rank.read returns all chunks that the cache holds after the read.
 """
 
 import asyncio
+import contextvars
 import logging
 import threading
 import unittest
@@ -342,6 +343,15 @@ class LookupTest(unittest.TestCase):
             lmcache_lookup = mock.Mock(return_value=512)
             answer = _reader.answer_scheduler(mock.Mock(), lmcache_lookup, mock.Mock(), request_configs=parameters)
             self.assertEqual(answer, 512)
+
+    def test_only_a_request_that_waits_gives_up_its_chunks(self) -> None:
+        plan = {"known": 0, "wanted": 2, "may_store": True}
+        for is_started in True, False:
+            engine = mock.Mock(config=mock.Mock(chunk_size=256))
+            _reader._by_engine[engine] = mock.Mock(start=mock.Mock(return_value=is_started))
+            contextvars.Context().run(_reader.answer_scheduler, mock.Mock(), mock.Mock(return_value=256), engine,
+                                      hashes=[1, 2], lookup_id="r", request_configs={_deferral.READ: plan})
+            self.assertEqual(engine.lookup_unpin.call_args_list, [mock.call("r")] if is_started else [])
 
     def test_scheduler_gets_an_answer_after_an_error(self) -> None:
         engine: Any = mock.Mock(storage_manager=None)

@@ -47,7 +47,7 @@ def install() -> None:
         (_compatibility, "is_repaired", lambda _: False),
         (_connector, "with_attention_metadata", lambda context: context),
         (_cpu, "acquire_exact_prefix", _cpu.acquire_prefix),
-        (_lossy, "admit_load", lambda _, tokens: tokens),
+        (_lossy, "admit_load", lambda _request, _computed, tokens: tokens),
         (_layers, "check", lambda *_: None),
         (_mla, "include_all_ranks", lambda *_: None),
         (_outages, "all_threads_respond", lambda _: True),

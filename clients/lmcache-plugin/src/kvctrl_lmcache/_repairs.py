@@ -196,6 +196,8 @@ REPAIRS = (
            Wrap("ZmqReqRepClientTransport.send_and_recv_all", "_cache._notes.receive_notes")),
     Repair(CONNECTOR, "Each request that waits for a read from a peer slows every step",
            Wrap("Scheduler._handle_blocked_waiting_request", "_peers._deferral.skip_waiting")),
+    Repair(CONNECTOR, "A request that waits for kvctrl's answer loses its place to a later one",
+           Wrap("Scheduler.schedule", "_peers._slots.schedule")),
     Repair(CONNECTOR, "The worker is closed last, or with vLLM's own connector not at all, so it does not deregister",
            Wrap("LMCacheConnectorV1Impl.shutdown", "_worker._departure.shutdown"),
            Wrap("LMCacheConnectorV1.shutdown", "_worker._departure.shutdown_vllm_connector")),

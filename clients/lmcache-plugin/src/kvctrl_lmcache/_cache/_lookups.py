@@ -67,8 +67,9 @@ def lookup(original: Callable[..., int], engine: Engine, tokens: Tokens | None =
     try:
         with setting(_looking_up, (engine, promise)):
             hit = run(pin)
-        if promise.has_lossy_page():
-            _notes.add(_lossy.NOTE, True)
+        if lossy := promise.lossy_keys():
+            chunks = engine.token_database.process_tokens(tokens=tokens, hashes=hashes, offsets=offsets, request_configs=request_configs)
+            _notes.add(_lossy.NOTE, max((end for _, end, key in chunks if key in lossy), default=hit))
         return hit
     finally:
         if not promise.locations:

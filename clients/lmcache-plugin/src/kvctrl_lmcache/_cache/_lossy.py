@@ -11,7 +11,7 @@ from .._lmcache import Config, Request
 from .._sharing import _generations
 from ._notes import Notes
 
-NOTE = "lossy"  # The hit of a lookup includes a lossy chunk.
+NOTE = "lossy"  # the token at which the last lossy chunk of a lookup's hit ends
 # With these settings, the scheduler does not ask the ranks, and so cannot learn what a request will load.
 CONFLICTS = "enable_scheduler_bypass_lookup", "external_lookup_client"
 
@@ -25,12 +25,12 @@ def check_supported(config: Config) -> None:
 
 
 def record_hit(request: Request, notes: list[Notes]) -> None:
-    request.kvctrl_has_lossy_hit = any(NOTE in rank for rank in notes)
+    request.kvctrl_lossy_end = max((rank.get(NOTE, 0) for rank in notes), default=0)
 
 
-def admit_load(request: Request, tokens: int) -> int | None:
-    """Returns how many tokens of its hit a request may load, or None if vLLM must first search its own cache again."""
-    if not getattr(request, "kvctrl_has_lossy_hit", False) or is_affected(request):
+def admit_load(request: Request, computed_tokens: int, tokens: int) -> int | None:
+    """Returns how many tokens a request may load after those that vLLM has, or None if vLLM must first search its own cache again."""
+    if getattr(request, "kvctrl_lossy_end", 0) <= computed_tokens or is_affected(request):
         return tokens
     if any(map((request.kv_transfer_params or {}).get, ("do_remote_decode", "disagg_spec"))):
         return 0  # A prefiller would send the result to another engine.

@@ -36,9 +36,9 @@ class Promise:
             hold.page.ref_count_up()
             return hold.page
 
-    def has_lossy_page(self) -> bool:
+    def lossy_keys(self) -> set[Key]:
         with self._lock:
-            return any(_cpu.is_lossy(hold.page) for hold in self._holds.values())
+            return {key for (_, key), hold in self._holds.items() if _cpu.is_lossy(hold.page)}
 
     def release_pages(self) -> None:
         with self._lock:

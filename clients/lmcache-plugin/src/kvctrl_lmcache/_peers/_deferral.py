@@ -1,6 +1,8 @@
 """The scheduler's side of a read. It defers a request while any rank reads, for at most lookup_timeout_ms.
 
-A request's lookup starts its read, and one poll per step covers all that wait. If a read delivers nothing, the hit of that lookup stands.
+A request's lookup starts its read, and one poll per step covers all that wait. A waiting request holds no chunks, so it is looked up again
+afterward, unless it has neither found nor received any.
+
 Both messages carry a parameter that no client can set, because LMCache passes on only those that begin with "lmcache.".
 """
 
@@ -13,12 +15,13 @@ from weakref import WeakKeyDictionary
 
 from .._cache import _notes
 from .._lmcache import Connector, RankClient, Request, Scheduler, Tokens
-from . import _setting
+from . import _setting, _slots
 
 READ, POLL = "kvctrl.read", "kvctrl.poll"  # the parameters of a lookup that may start a read, and of a poll
 READING, DELIVERED = "reading", "delivered"  # the notes of a rank, which list requests
 SKIP_SAVE = "lmcache.skip_save"
 MAX_DEFERRED = 16  # vLLM examines each in every step. Further requests do without peers.
+KEEP_SLOT_SECONDS = 0.02  # enough to learn that no peer can help, but not to let a transfer hold up other requests
 
 _POLL_MESSAGE = [[], [], "", json.dumps({POLL: True})]  # a lookup without hashes or a request
 
@@ -27,8 +30,9 @@ _POLL_MESSAGE = [[], [], "", json.dumps({POLL: True})]  # a lookup without hashe
 class _Wait:
     deferrals: "Deferrals"
     deadline: float
+    keeps_slot_until: float
+    has_chunks: bool  # from its lookup, or from a read on any rank
     is_reading: bool = True
-    has_delivered: bool = False  # on any rank
     asked_at: int = 0  # the number of polls when vLLM last asked for the request
 
 
@@ -55,27 +59,31 @@ class Deferrals:
             return {}
         return {READ: {"known": known, "wanted": wanted, "may_store": self._would_store(request)}}
 
-    def defer(self, request: Request, notes: list[_notes.Notes]) -> bool:
-        """Reports whether the lookup with these notes has started a read on any rank."""
+    def defer(self, request: Request, hit: int | None, notes: list[_notes.Notes]) -> bool:
+        """Reports whether the lookup with this result has started a read on any rank."""
         if not any(READING in rank for rank in notes):
             return False
-        wait = _Wait(self, time.monotonic() + self._config.lookup_timeout_ms / 1000, asked_at=self._polls)
+        now = time.monotonic()
+        wait = _Wait(self, now + self._config.lookup_timeout_ms / 1000, now + KEEP_SLOT_SECONDS, has_chunks=bool(hit), asked_at=self._polls)
         request.kvctrl_wait = self._reading[request.request_id] = wait
+        _slots.keep()
         return True
 
     def is_waiting(self, request: Request) -> bool:
-        """Call it once per step for as long as it returns True. At the end of a wait, LMCache looks again if anything may have arrived."""
+        """Call it once per step for as long as it returns True."""
         wait: _Wait | None = getattr(request, "kvctrl_wait", None)
         if wait is None:
             return False
-        if wait.is_reading and time.monotonic() < wait.deadline:
+        if wait.is_reading and (now := time.monotonic()) < wait.deadline:
             if wait.asked_at == self._polls:  # It has seen the last poll, so a new step has begun.
                 self._poll()
             wait.asked_at = self._polls
             if wait.is_reading:
+                if now < wait.keeps_slot_until:
+                    _slots.keep()
                 return True
         del request.kvctrl_wait
-        if wait.has_delivered or wait.is_reading:
+        if wait.has_chunks or wait.is_reading:
             request.kvctrl_has_read = True
             self._client.clear_lookup_status(request.request_id)
         return False
@@ -87,7 +95,7 @@ class Deferrals:
         reading, delivered = ({name for rank in notes for name in rank.get(kind, ())} for kind in (READING, DELIVERED))
         for name, wait in self._reading.items():
             wait.is_reading = name in reading
-            wait.has_delivered |= name in delivered
+            wait.has_chunks |= name in delivered
         self._reading = {name: wait for name, wait in self._reading.items() if wait.is_reading}
 
     def _useful_range(self, request: Request, tokens: Tokens, computed_tokens: int) -> tuple[int, int]:

@@ -136,6 +136,7 @@ def answer_scheduler(create_network: Callable[[P2PBackend], Network], original: 
             _notes.add(_deferral.DELIVERED, delivered)
         elif reader.start(request, kwargs["hashes"][:plan["wanted"]], hit // engine.config.chunk_size, plan["known"], plan["may_store"]):
             _notes.add(_deferral.READING, [request])
+            engine.lookup_unpin(request)  # Otherwise, the waiting requests could hold the whole cache.
     except Exception:  # LMCache would not respond, and the scheduler would stop until its timeout.
         _logger.exception("kvctrl-lmcache cannot read from peers")
     return hit

@@ -78,7 +78,8 @@ def get_num_new_matched_tokens(load_spec: Callable[..., LoadSpec], original: Cal
     if not count:
         return count
     # With max_tokens_per_load, LMCache rounds its load down to a chunk, but not the count, and then crashes at the difference.
-    return _lossy.admit_load(request, min(count, connector.load_specs[request.request_id].lmcache_cached_tokens - num_computed_tokens))
+    count = min(count, connector.load_specs[request.request_id].lmcache_cached_tokens - num_computed_tokens)
+    return _lossy.admit_load(request, num_computed_tokens, count)
 
 
 def restrict_step(connector: Connector, metadata: StepMetadata) -> None:
@@ -163,7 +164,7 @@ def _masking(client: LookupClient, request: Request, mask: _scope.Mask, deferral
         with _notes.collecting() as notes:
             hit = original(tokens, lookup_id=lookup_id, request_configs=parameters)
         _lossy.record_hit(request, notes)
-        return None if deferrals and deferrals.defer(request, notes) else hit
+        return None if deferrals and deferrals.defer(request, hit, notes) else hit
 
     client.lookup = wrap(client.lookup, look_up)  # Only the scheduler's thread uses the client.
     try:
