@@ -1,6 +1,7 @@
 """Tests that no failure of a connection outlasts its cause, and that a peer which is gone leaves nothing behind."""
 
 import asyncio
+import contextlib
 import os
 import re
 import socket
@@ -178,11 +179,23 @@ class AgentTest(unittest.TestCase):
             create()
         self.assertEqual(agents, [(_nixl.PROGRESS_DELAY_MICROSECONDS, _nixl.UCX_DEFAULTS | own), (0, own)])
 
-    def test_agent_whose_name_is_rejected_gets_another(self) -> None:
-        head, name, tail = _nixl.NAME_PREFIX + (36).to_bytes(8, "little"), 36 * b"n", b"|Conns"
-        agent = mock.Mock(add_remote_agent=mock.Mock(side_effect=[RuntimeError, b"alias"]))
-        self.assertEqual(_nixl.add_agent(agent, head + name + tail), b"alias")
-        self.assertRegex(agent.add_remote_agent.call_args.args[0], re.escape(head) + b"[0-9a-f]{36}" + re.escape(tail))
+    def test_memory_is_loaded_only_if_the_connection_has_not_failed(self) -> None:
+        head, name, tail = _nixl.NAME_PREFIX + (36).to_bytes(8, "little"), 36 * b"n", b"|Conns" + _nixl.MEMORY_TAG
+
+        def add(is_name_rejected: bool, is_connected: bool) -> tuple[list[bytes], int]:
+            """Returns the metadata that NIXL has accepted, and the number of connections that have been closed."""
+            agent = mock.MagicMock(send_notif=mock.Mock(side_effect=None if is_connected else ConnectionError))
+            agent.get_partial_agent_metadata.return_value = b"own" + _nixl.MEMORY_TAG + b"none"
+            agent.add_remote_agent.side_effect = [RuntimeError] * is_name_rejected + [b"peer"] * 2
+            with mock.patch.object(_nixl, "_upstream"), contextlib.suppress(ConnectionError):
+                self.assertEqual(_nixl.add_agent(agent, head + name + tail + b"pages"), b"peer")
+            return [call.args[0] for call in agent.add_remote_agent.call_args_list[is_name_rejected:]], agent.remove_remote_agent.call_count
+
+        self.assertEqual(add(False, True), ([head + name + tail + b"none", head + name + tail + b"pages"], 0))
+        self.assertEqual(add(False, False), ([head + name + tail + b"none"], 1))
+        (address, whole), _ = add(True, True)
+        self.assertRegex(address, re.escape(head) + b"[0-9a-f]{36}" + re.escape(tail + b"none"))
+        self.assertEqual(whole, address.removesuffix(b"none") + b"pages")
 
     @unittest.skipUnless(sys.platform == "linux", "engines run on Linux")
     def test_abort_spares_other_peers_and_other_libraries(self) -> None:

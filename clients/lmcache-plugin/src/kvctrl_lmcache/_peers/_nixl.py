@@ -5,6 +5,7 @@ import ipaddress
 import os
 import secrets
 import socket
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -25,6 +26,8 @@ UCX_DEFAULTS = {
 KEEPALIVE_SECONDS = 10  # between TCP's probes of an idle connection
 
 NAME_PREFIX = b"nixlSerDes|Agent"  # An agent's metadata begins with this, the length of its name in eight bytes, and the name.
+MEMORY_TAG = b"MemSection"  # It follows the address.
+REJECTION_SECONDS = 0.005  # several round trips in a data center
 
 
 def create_backend(original: Callable[..., None], *args: object, **kwargs: object) -> None:
@@ -66,16 +69,31 @@ def _ucx_defaults() -> Iterator[None]:
 def add_agent(agent: Agent, metadata: bytes) -> bytes:
     """Begins to connect to another agent, and returns the name under which NIXL knows it.
 
-    If the connection fails during that call, NIXL rejects the agent's name from then on. The agent then gets a random one.
+    If a connection fails while NIXL loads the peer's memory, it is never closed. NIXL then rejects the agent's name, and UCX lets one of
+    that peer's later connections hang. The memory is therefore loaded only after a firewall has had time to reject the connection.
     """
-    try:
+    address, tag, memory = metadata.partition(MEMORY_TAG)
+    if not address.startswith(NAME_PREFIX) or not tag:
         return agent.add_remote_agent(metadata)
+    _, _, no_memory = agent.get_partial_agent_metadata(_upstream.get("nixlBind").nixlRegDList(agent.nixl_mems["DRAM"])).partition(tag)
+    try:
+        name = agent.add_remote_agent(address + tag + no_memory)
     except Exception:
-        if not metadata.startswith(NAME_PREFIX):
-            raise
+        address = _with_random_name(address)
+        name = agent.add_remote_agent(address + tag + no_memory)
+    time.sleep(REJECTION_SECONDS)
+    try:
+        agent.send_notif(name, b"")  # It raises an error if the connection has failed.
+    except Exception:
+        agent.remove_remote_agent(name)
+        raise
+    return agent.add_remote_agent(address + tag + memory)
+
+
+def _with_random_name(metadata: bytes) -> bytes:
     start = len(NAME_PREFIX) + 8
     end = min(start + int.from_bytes(metadata[start - 8:start], "little"), len(metadata))
-    return agent.add_remote_agent(metadata[:start] + secrets.token_hex(len(metadata))[:end - start].encode() + metadata[end:])
+    return metadata[:start] + secrets.token_hex(len(metadata))[:end - start].encode() + metadata[end:]
 
 
 def enable_keepalive(metadata: bytes) -> None:
