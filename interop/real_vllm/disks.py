@@ -73,6 +73,9 @@ class DisksTest:
         eventually("number of new files", lambda: len(self._chunks() - others), PROMPT_CHUNKS)
         files = self._chunks() - others
         new = fixture.add_engine("vllm-successor", yaml=self._yaml)
+        fixture.begin_shutdown(old)
+        lock = min(files).with_name("lock")  # On another machine, only its text would show that the engine has exited.
+        eventually("whether the engine has ended its lease", lambda: not lock.exists() or lock.read_text().startswith("ended"), True)
         fixture.stop_engine(old)
         fixture.cache(self._outputs, new, prompt)
         fixture.kvctrld("delete", new.name, prompt.flag)

@@ -93,12 +93,16 @@ def _finds_room(claim: _Claim) -> bool:
 
 def close_disk(original: Callable[..., None], disk: DiskBackend) -> None:
     original(disk)
+    release(disk)
+
+
+def release(disk: DiskBackend) -> None:
     _claims[disk].release()
 
 
 def restore(disk: DiskBackend) -> None:
     """Creates the rank's directory if someone has emptied local_disk, or if that was full at the start."""
-    if not os.path.exists(disk.path):
+    if not _claims[disk].is_released.is_set() and not os.path.exists(disk.path):
         with contextlib.suppress(OSError):
             _claims[disk].take()
 

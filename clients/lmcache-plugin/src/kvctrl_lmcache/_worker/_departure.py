@@ -11,11 +11,13 @@ import logging
 import time
 import weakref
 from collections.abc import Awaitable, Callable
+from typing import cast
 
 import msgspec
 import zmq
 
-from .._lmcache import Connector, VllmConnector, Worker
+from .._cache import _directories
+from .._lmcache import DISK, Connector, DiskBackend, VllmConnector, Worker
 
 HEARTBEAT_SECONDS = 1.0  # for the response to a heartbeat that is under way
 DELIVERY_SECONDS = 3.0  # in total, so that an engine also stops without a controller
@@ -77,17 +79,19 @@ async def send_heartbeat_msg(no_commands: Callable[[], object], original: Callab
 
 
 def shutdown(original: Callable[..., None], connector: Connector) -> None:
-    """Deregisters first, because LMCache closes its worker last, and the process may not live that long."""
-    _deregister(connector)
+    """Leaves first, because LMCache closes its worker and its disk last, and the process may not live that long."""
+    _leave(connector)
     original(connector)
 
 
 def shutdown_vllm_connector(original: Callable[..., None], connector: VllmConnector) -> None:
-    _deregister(connector._lmcache_engine)
+    _leave(connector._lmcache_engine)
     original(connector)
 
 
-def _deregister(connector: Connector) -> None:
+def _leave(connector: Connector) -> None:
     engine = connector.lmcache_engine
     if engine and engine.lmcache_worker:
         engine.lmcache_worker.deregister()
+    if engine and engine.storage_manager and (disk := engine.storage_manager.storage_backends.get(DISK)) is not None:
+        _directories.release(cast(DiskBackend, disk))
