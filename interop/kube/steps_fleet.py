@@ -1,7 +1,7 @@
 """Runs the procedures of the Kubernetes guides on real kubelets, with real MP servers under traffic.
 
 Each step has an ID, a title and an expected result, and continues with the cluster that the previous step has left.
-The last three steps start over with the released chart, and test the recipe for LMCache's operator.
+Three steps start over with the released chart, and test the recipe for LMCache's operator. The last one installs only the controller.
 
 A fault is a failure that an engine has noticed, or a problem that kvctrld status has reported.
 documented(text) returns the code block of the guides that contains the text.
@@ -275,6 +275,14 @@ def _(fixture: FleetFixture) -> Any:
         "owner of the disk": fixture.nodes[0].disk.stat().st_uid,
         "error of a verified purge": error_of(lambda: fixture.admin(PURGE)),
     }
+
+
+@step("controller", "the controller's quick start, including helm test", {"voters": REPLICAS, "problems": []})
+def _(fixture: FleetFixture) -> Any:
+    fixture.api.shell("helm uninstall kvctrl; kubectl delete daemonset,pod,pvc,secret --all --grace-period=1; rm -r ~/kvctrl-cluster")
+    (fixture.home / "kvctrl-values.yaml").write_text(documented("coordinator-port: 0"))
+    fixture.api.shell(documented("--planes controller").replace("--wait", f"{TEST_VALUES} --wait"))
+    return {"voters": fixture.await_voters(3), "problems": fixture.problems()}
 
 
 def for_release(text: str) -> str:
