@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 from real_vllm.in_process_fixture import DISK, InProcessFixture
@@ -73,10 +74,10 @@ class DisksTest:
         eventually("number of new files", lambda: len(self._chunks() - others), PROMPT_CHUNKS)
         files = self._chunks() - others
         new = fixture.add_engine("vllm-successor", yaml=self._yaml)
-        fixture.begin_shutdown(old)
+        fixture.shut_down(old)
         lock = min(files).with_name("lock")  # On another machine, only its text would show that the engine has exited.
-        eventually("whether the engine has ended its lease", lambda: not lock.exists() or lock.read_text().startswith("ended"), True)
-        fixture.stop_engine(old)
+        with contextlib.suppress(FileNotFoundError):  # The successor has already swept it.
+            expect("whether the engine has ended its lease", lock.read_text().startswith("ended"), True)
         fixture.cache(self._outputs, new, prompt)
         fixture.kvctrld("delete", new.name, prompt.flag)
         expect("files of the deleted prompt", self._chunks() & files, set())

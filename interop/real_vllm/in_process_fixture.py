@@ -100,8 +100,12 @@ class InProcessFixture:
         if engine in self._second_nodes:
             self._second_nodes.pop(engine).terminate()
 
-    def begin_shutdown(self, engine: Engine) -> None:
-        begin_shutdown(self._processes[engine])
+    def shut_down(self, engine: Engine) -> None:
+        """Unlike stop_engine, this lets the engine deregister."""
+        process = self._processes[engine]
+        begin_shutdown(process)
+        wait_until(f"{engine.name} has exited", lambda: not process.running(), 120)
+        self.stop_engine(engine)
 
     def kill_engine(self, engine: Engine) -> None:
         self.send_signal(engine, signal.SIGKILL)

@@ -145,7 +145,7 @@ class PeersTest:
               f"and {without[0] * 1000:.2f} ms with reads off", flush=True)
         expect("round trips of a step with reads and without", (with_reads[1], without[1]), (1, 0))
         for engine in reader, plain:
-            fixture.stop_engine(engine)
+            fixture.shut_down(engine)
 
     def _time_steps(self, engine: Engine, waiting: int) -> tuple[float, int]:
         """Returns the scheduler's median CPU time in a step, and the most round trips."""

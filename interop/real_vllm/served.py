@@ -59,7 +59,7 @@ class Fleet:
 
     def stop(self, engine: Engine) -> None:
         self.engines.remove(engine)
-        self.fixture.stop_engine(engine)
+        self.fixture.shut_down(engine)
 
     def send(self, url: str, conversation: Conversation) -> int:
         """Returns the cached tokens."""
@@ -128,9 +128,8 @@ class ServedTest:
             fleet.check_counts("after a failover")
             fleet.fixture.cluster.start()
             self._chat(fleet, [b.url], 1)
-            fleet.fixture.begin_shutdown(b)  # Its deregistration must report the requests since its last heartbeat.
+            fleet.stop(b)  # Its deregistration must report the requests since its last heartbeat.
             eventually("registered workers", lambda: fleet.fixture.cluster.endpoint.request("GET", "/admin/status")[1].get("workers"), 1)
-            fleet.stop(b)
             self._chat(fleet, [fleet.add_engine("small-b-again", instance=b.name).url], 1)
             fleet.check_counts("after the restarts of a replica and an engine")
             fleet.fixture.check_cluster()
