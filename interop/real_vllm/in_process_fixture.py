@@ -45,6 +45,7 @@ class InProcessFixture:
         self.probes: dict[Engine, Probes] = {}
         self.has_plugin = launcher.with_plugin
         self.vllm_version = release.numbers(launcher.installation.versions["vllm"])
+        self.lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
         home = Path(launcher.run_dir, cluster_dir)
         home.mkdir(exist_ok=True)
         self.cluster = Cluster(launcher.installation.kvctrld, launcher.installation.haproxy, None, self.ports, str(home),

@@ -28,7 +28,8 @@ class LoadTest:
         self.without("from_new_request", self.preemption_with_cached_output, "returned 500")
         self.without("batched_put", self.failed_load, "wrong output")
         self.without("handle_invalid_blocks", self.abort_during_failed_load, "wrong output")
-        self.without("get_finished", self.abort_while_waiting, "in the memory of")
+        if self._fixture.lmcache_version < (0, 6):  # Since then, LMCache releases the hit of an aborted request itself.
+            self.without("get_finished", self.abort_while_waiting, "in the memory of")
 
     def without(self, repair: str, scenario: Callable[[], None], want: str) -> None:
         with self._probes.enabled(f"without-{repair}"):

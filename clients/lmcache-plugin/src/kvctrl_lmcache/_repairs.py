@@ -218,7 +218,7 @@ REPAIRS = (
            Wrap("StorageManager.batched_put", "_connector.batched_put")),
     Repair(CONNECTOR, "vLLM recomputes wrongly after a failed load (vLLM issue 49250), and overlooks requests that have stopped running",
            Wrap("Scheduler._handle_invalid_blocks", "_connector.handle_invalid_blocks")),
-    Repair(CONNECTOR, "A request that ends while it waits keeps its pins (since LMCache pull request 4512, forever)",
+    Repair(CONNECTOR, "A request that ends while it waits keeps its pins forever. Since LMCache 0.6.0, only those of a lookup that was late",
            Wrap("LMCacheConnectorV1Impl.get_finished", "_connector.get_finished")),
     Repair(CONNECTOR, "Not a bug: the in-process load in the report for kvctrld verify",
            Wrap("LMCacheConnectorV1Impl.update_state_after_alloc", "_verify.update_state_after_alloc")),
