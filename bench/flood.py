@@ -70,14 +70,15 @@ class Flood:
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._calls: dict[socket.socket, Call] = {}  # the oldest first
-        self._file = tempfile.TemporaryFile()
+        self._file, path = tempfile.mkstemp()
+        os.remove(path)
         self._file_size = 0
 
     def prepare(self, path: str, fields: dict[str, object]) -> Request:
         body = json.dumps(fields, separators=(",", ":"))
         head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
         start = self._file_size
-        self._file_size += os.write(self._file.fileno(), (head + body).encode())
+        self._file_size += os.write(self._file, (head + body).encode())
         return Request(start, self._file_size)
 
     def run(self, seconds: float, *streams: Stream) -> tuple[float, float]:
@@ -102,7 +103,7 @@ class Flood:
         for key in list(self._selector.get_map().values()):
             key.data.close()
         self._selector.close()
-        self._file.close()
+        os.close(self._file)
 
     def _poll(self) -> None:
         for key, events in self._selector.select(TICK):
@@ -149,7 +150,7 @@ class Flood:
 
     def _send(self, call: Call) -> None:
         try:
-            call.offset += os.sendfile(call.connection.fileno(), self._file.fileno(), call.offset, call.end - call.offset)
+            call.offset += os.sendfile(call.connection.fileno(), self._file, call.offset, call.end - call.offset)
         except BlockingIOError:
             pass
         except OSError:
