@@ -53,6 +53,8 @@ class MPSharingTest:
             scenario()
         self._fixture.check_kernel(NODES[0])
         repairs = {"adapter_tags": self.variants, "is_cacheable": self.variants}
+        if self._lmcache_version >= (0, 5, 8):  # It keeps adapters apart by their names and paths, but not by their files.
+            repairs["adapter_tags"] = self.retrained_adapter
         if self._lmcache_version < (0, 5, 7):  # Later releases store a prefix that vLLM has cached only with eager_prefetch.
             repairs["get_store_metadata"] = self.sliding_window
         for repair, scenario in repairs.items():
@@ -70,7 +72,8 @@ class MPSharingTest:
             self._adapter_link.point_at(self._files.adapters[like])
             call(f"{A.url}/v1/load_lora_adapter", {"lora_name": "trained", "lora_path": self._adapter_link.path, "load_inplace": True})
             cached, output = trained.send(A, tokens)
-            expect(f"whether the output is that of the adapter {like}", difference(output, cold[like]) <= TOLERANCE, True)
+            if difference(output, cold[like]) > TOLERANCE:
+                raise CheckFailed(f"wrong output with the files of the adapter {like}")
             expect(f"cached tokens with the files of the adapter {like}", cached, want_cached)
             self._fixture.wait_index_current()
 
