@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import release
 from processes import wait_until
 from real_vllm.client import call
 from real_vllm.launcher import Launcher
@@ -77,14 +78,16 @@ class MPConnectionsTest:
     def __init__(self, launcher: Launcher, model: Model, seed: int) -> None:
         self._outputs = OutputChecker(seed)
         self._frozen = Path(launcher.run_dir, "frozen")  # See inside/vllm_plugins/lmcache_cpu_server.py.
-        flags = {node: ("--transport", step, "--max-gpu-workers", "4") for node, step in zip(NODES, STEPS)}
+        has_zmq = release.numbers(launcher.installation.versions["lmcache"]) < (0, 6)
+        self._nodes = {transport: node for transport, node in zip(STEPS, NODES) if has_zmq or transport != "zmq"}
+        flags = {node: ("--transport", transport, "--max-gpu-workers", "4") for transport, node in self._nodes.items()}
         self._fixture = MPFixture(launcher, model, server_flags=flags)
 
     def run(self, steps: Sequence[str]) -> None:
         fixture = self._fixture
         fixture.start(L1_CHUNKS, engines=[])
-        for transport in steps:
-            self._node = node = NODES[STEPS.index(transport)]
+        for transport in filter(self._nodes.__contains__, steps):
+            self._node = node = self._nodes[transport]
             self._engine, self._proxy = Engine(node.server_id, node.engine_url), Proxy(node.host)
             options: dict[str, object] = {"host": f"{'tcp' if transport == 'zmq' else transport}://{node.host}", "port": PROXY_PORT}
             fixture.launch_engine(node, fixture.model, *Recipe(fixture.model).connector(node, options))
