@@ -177,8 +177,9 @@ class MPFixture:
         eventually("values that show a busy MP server or an outdated index", unsettled, {}, 60)
 
     def look_up_chunks(self, model_name: str, tokens: Sequence[int]) -> list[dict[str, Any]]:
-        """As in LMCache's coordinator, this lookup must name the tag that LMCache 0.6.0 gives every key."""
-        tags = {"kv_dtype": "f32"} if self.lmcache_version >= (0, 6) else {}
+        """As in LMCache's coordinator, this lookup must name the tag that LMCache 0.6.0 gives every key. Its value depends on the CPU."""
+        keys = call(f"{COORDINATOR_URL}/directory/keys?limit=1")["keys"]
+        tags = {name: value for entry in keys for name, value in entry["key"]["tags"].items() if name == "kv_dtype"}
         body = {"model_name": model_name, "world_size": 1, "token_ids": tokens, "tags": tags}
         return list(call(f"{COORDINATOR_URL}/directory/lookup", body)["results"])
 
