@@ -44,6 +44,7 @@ FAMILIES = DENSE, WINDOWED, EXPERTS, MLA, HYBRID
 
 CACHE_CHUNKS = 72  # enough for the prompts of kvctrld verify
 BFLOAT16_TOLERANCE = 0.2  # the limit of kvctrld verify; a logit between 16 and 32 is rounded to a multiple of 0.125
+WITHOUT_GROUPS = ["--no-separate-object-groups"]  # the default before LMCache 0.6.0
 UNSAFE_SERVER = "Restart the server with --separate-object-groups"
 
 
@@ -135,7 +136,7 @@ class ModelsTest:
         """A hybrid model works only if its MP server has the table's flag. The first server has it, the second not."""
         self._launcher.env["TEST_FAMILY"] = "qwen"
         model = self._model("qwen", values_per_token=128)
-        server_flags = {NODES[0]: models_table.row_of(HYBRID).settings}
+        server_flags = {NODES[0]: models_table.row_of(HYBRID).settings, NODES[1]: WITHOUT_GROUPS}
         fixture = MPFixture(self._launcher, model, server_flags=server_flags)
         fixture.start(CACHE_CHUNKS, engines=[])
         safe, unsafe = NODES
@@ -174,7 +175,7 @@ class ModelsTest:
         """A running engine bypasses a server that has restarted without the flag, and returns once it has the flag again."""
         node = NODES[0]
         engine = Engine(node.server_id, node.engine_url)
-        flags, server_flags[node] = server_flags[node], []
+        flags, server_flags[node] = server_flags[node], WITHOUT_GROUPS
         fixture.kill_servers([node])
         fixture.start_servers([node], CACHE_CHUNKS)
         wait_until("the engine leaves the server", lambda: UNSAFE_SERVER in fixture.engine_log(node), 120)

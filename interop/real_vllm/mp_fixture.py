@@ -98,6 +98,7 @@ class MPFixture:
         self.lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
         self.model = model
         self.p2p = False
+        self.shares_disk = False
 
     def start(self, l1_chunks: int, p2p: bool = False, engines: Sequence[Node] = NODES) -> None:
         """Starts the replicas, HAProxy, both MP servers and the given engines."""
@@ -161,7 +162,7 @@ class MPFixture:
 
     def start_servers(self, nodes: Sequence[Node], l1_chunks: int) -> None:
         for node in nodes:
-            command = [*self._recipe.mp_server(node, l1_chunks, self.p2p), *self._server_flags.get(node, ())]
+            command = [*self._recipe.mp_server(node, l1_chunks, self.p2p, self.shares_disk), *self._server_flags.get(node, ())]
             self._servers[node] = self._launcher.start(node.server_id, command)
         for node in nodes:
             wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")

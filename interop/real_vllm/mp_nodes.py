@@ -19,6 +19,7 @@ BOTH = {node.server_id for node in NODES}
 class MPNodesTest:
     def __init__(self, launcher: Launcher, seed: int) -> None:
         self._fixture = MPFixture(launcher, Model(launcher.installation.two_rank_model, ranks=2))
+        self._fixture.shares_disk = True
         self._outputs = OutputChecker(seed)
         self._disk = Path(launcher.run_dir, NODES[0].l2_dir)
         self._disk.mkdir()

@@ -86,13 +86,16 @@ class Recipe:
     def proxy(self, haproxy: str) -> list[str]:
         return self._page.command("env FRONT_", {"haproxy -f deploy/": f"{shlex.quote(haproxy)} -f {shlex.quote(ROOT)}/deploy/"})
 
-    def mp_server(self, node: Node, l1_chunks: int, p2p: bool) -> list[str]:
+    def mp_server(self, node: Node, l1_chunks: int, p2p: bool, shares_disk: bool = False) -> list[str]:
         command = self._page.command("lmcache server --instance-id", {
             "mp-1": node.server_id,
             "10.0.0.5": node.host,
             "--l1-size-gb 60": f"--l1-size-gb {self._model.gib(l1_chunks)}",
             "/var/cache/lmcache": node.l2_dir,
         })
+        if shares_disk:
+            position = command.index("--l2-adapter") + 1
+            command[position] = json.dumps(json.loads(command[position]) | {"shared": True})
         command += ["--no-l1-use-lazy"]
         if p2p:
             command += self._page.command("--p2p-advertise-url", {"10.0.0.5": node.host})

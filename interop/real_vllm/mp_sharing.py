@@ -53,8 +53,8 @@ class MPSharingTest:
             scenario()
         self._fixture.check_kernel(NODES[0])
         repairs = {"adapter_tags": self.variants, "is_cacheable": self.variants}
-        if self._lmcache_version >= (0, 5, 8):  # It keeps adapters apart by their names and paths, but not by their files.
-            repairs["adapter_tags"] = self.retrained_adapter
+        if self._lmcache_version >= (0, 6):  # It keeps embeddings and adapters apart itself, but not the versions of an adapter's files.
+            repairs = {"adapter_tags": self.retrained_adapter}
         if self._lmcache_version < (0, 5, 7):  # Later releases store a prefix that vLLM has cached only with eager_prefetch.
             repairs["get_store_metadata"] = self.sliding_window
         for repair, scenario in repairs.items():

@@ -75,7 +75,7 @@ class MPVariantsTest:
     def _files(self) -> list[int]:
         """Returns the sorted numbers of files without a tenant, one for each model name on the disk."""
         fields = [name.split("@") for name in os.listdir(self._disk) if name.endswith(".data")]
-        models = [model for model, *rest in fields if len(rest) == 3]
+        models = [model for model, *rest in fields if rest[3:4] in ([], [""])]  # Tags follow the tenant.
         return sorted(map(models.count, set(models)))
 
     @staticmethod
