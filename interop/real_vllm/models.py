@@ -44,7 +44,7 @@ FAMILIES = DENSE, WINDOWED, EXPERTS, MLA, HYBRID
 
 CACHE_CHUNKS = 72  # enough for the prompts of kvctrld verify
 BFLOAT16_TOLERANCE = 0.2  # the limit of kvctrld verify; a logit between 16 and 32 is rounded to a multiple of 0.125
-WITHOUT_GROUPS = ["--no-separate-object-groups"]  # the default before LMCache 0.6.0
+WITHOUT_GROUPS = ["--no-separate-object-groups"]  # the default before LMCache 0.5.8
 UNSAFE_SERVER = "Restart the server with --separate-object-groups"
 
 

@@ -23,7 +23,8 @@ var otherProgramsFlags = []string{
 	coordinator-event-flush-interval kv-transfer-config json block-size coordinator-advertise-ip revision lora-modules
 	prefix-caching-hash-algo policy kv-event-model kv-event-block-size kv-event-source worker-urls routing-logic system
 	home-dir no-create-home shell now profile latency l1-align-bytes p2p-advertise-url kv-events-config enable-scale-out
-	separate-object-groups l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode
+	separate-object-groups no-separate-object-groups
+	l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode
 	kv-penalty-disk router-temperature kv-aware-session-affinity-ttl-secs retry data-parallel-size force-conflicts
 	skip-tests retry-all-errors retry-delay retry-max-time api-key hf-overrides shutdown-timeout l1-read-ttl-seconds
 	p2p-rpc-port p2p-listen-url stop-timeout max-workers event-bus-queue-size balance-abs-threshold cache-threshold
