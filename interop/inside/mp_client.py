@@ -1,7 +1,12 @@
 """What an engine imports from LMCache to use an MP server. LMCache 0.5.8 has moved these names."""
 
 import importlib
+import importlib.metadata
 from typing import Any
+
+import zmq
+
+IS_BEFORE_0_6 = importlib.metadata.version("lmcache").startswith("0.5.")
 
 
 def _find(name: str, old_module: str, new_module: str) -> Any:
@@ -15,3 +20,16 @@ IPCCacheServerKey = _find("IPCCacheServerKey", "multiprocess.custom_types", "com
 EngineGroupInfo = _find("EngineGroupInfo", "multiprocess.group_view", "common.group_view")
 create_transfer_context = _find("create_transfer_context", "multiprocess.transfer_context", "client.worker_transfer")
 RequestClientFactory = _find("RequestClientFactory", "multiprocess.transport.factory", "client.transport.factory")
+
+
+def connect(url: str) -> Any:
+    if not IS_BEFORE_0_6:  # It has only gRPC.
+        return RequestClientFactory.create(url)
+    context = zmq.Context()
+    context.setsockopt(zmq.LINGER, 0)  # Closing the client discards its unsent requests.
+    return RequestClientFactory.create(url, context=context)
+
+
+def hit_tokens(status: int, chunk_size: int) -> int:
+    """Converts the result of query_prefetch_status, which counts chunks before LMCache 0.6.0."""
+    return status * chunk_size if IS_BEFORE_0_6 else status

@@ -20,6 +20,7 @@ from typing import Any
 import mp_engine
 import torch
 from mp_client import IPCCacheServerKey
+from mp_client import hit_tokens
 from mp_engine import BLOCK, MODEL, WORKERS, Engine
 
 PATIENCE = mp_engine.PATIENCE = 10.0  # Longer than any stall by a peer, but short enough to notice a restart soon.
@@ -53,11 +54,11 @@ class ServingEngine(Engine):
     def _find(self, tokens: list[int], salt: str, request: str) -> int:
         self._server.lookup(self._key(tokens, salt, request), WORKERS).result(timeout=PATIENCE)
         deadline = time.monotonic() + PATIENCE
-        while (chunks := self._server.query_prefetch_status(request).result(timeout=PATIENCE)) is None:
+        while (status := self._server.query_prefetch_status(request).result(timeout=PATIENCE)) is None:
             if time.monotonic() > deadline:
                 raise TimeoutError("the lookup does not end")
             time.sleep(0.01)
-        return int(chunks * self._chunk)
+        return int(hit_tokens(status, self._chunk))
 
     def _blocks(self, rank: int, start: int, end: int) -> torch.Tensor:
         return self._caches[rank]["layer.0"][:, 1 + start // BLOCK:1 + end // BLOCK]

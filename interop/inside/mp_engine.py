@@ -26,8 +26,7 @@ from typing import Any
 
 import cli
 import torch
-import zmq
-from mp_client import EngineGroupInfo, IPCCacheServerKey, RequestClientFactory, create_transfer_context
+from mp_client import EngineGroupInfo, IPCCacheServerKey, connect, create_transfer_context, hit_tokens
 
 MODEL = "m"
 WORKERS = 2
@@ -39,9 +38,7 @@ PATIENCE = 30.0  # seconds; vLLM waits for 300
 
 class Engine:
     def __init__(self, url: str, chunk_kib: int, model: str = MODEL) -> None:
-        context = zmq.Context()
-        context.setsockopt(zmq.LINGER, 0)  # Closing the client discards its unsent requests.
-        self._server = RequestClientFactory.create(url, context=context)
+        self._server = connect(url)
         self._chunk_kib = chunk_kib
         self._model = model
         self._chunk = 0
@@ -99,11 +96,11 @@ class Engine:
     def _look_up(self, tokens: list[int], salt: str, request: str) -> int:
         self._server.lookup(self._key(tokens, salt, request), WORKERS).result(timeout=PATIENCE)
         deadline = time.monotonic() + PATIENCE
-        while (chunks := self._server.query_prefetch_status(request).result(timeout=PATIENCE)) is None:
+        while (status := self._server.query_prefetch_status(request).result(timeout=PATIENCE)) is None:
             if time.monotonic() > deadline:
                 raise TimeoutError("the lookup does not end")
             time.sleep(0.005)
-        return chunks * self._chunk
+        return hit_tokens(status, self._chunk)
 
     def resume(self, start: int, end: int, salt: str) -> int:
         request, found = self._waiting.pop((start, end, salt))
