@@ -6,7 +6,7 @@ from typing import Any
 
 import zmq
 
-IS_BEFORE_0_6 = importlib.metadata.version("lmcache").startswith("0.5.")
+VERSION = tuple(map(int, importlib.metadata.version("lmcache").split(".")[:3]))
 
 
 def _find(name: str, old_module: str, new_module: str) -> Any:
@@ -23,7 +23,7 @@ RequestClientFactory = _find("RequestClientFactory", "multiprocess.transport.fac
 
 
 def connect(url: str) -> Any:
-    if not IS_BEFORE_0_6:  # It has only gRPC.
+    if VERSION >= (0, 6):  # It has only gRPC.
         return RequestClientFactory.create(url)
     context = zmq.Context()
     context.setsockopt(zmq.LINGER, 0)  # Closing the client discards its unsent requests.
@@ -31,5 +31,5 @@ def connect(url: str) -> Any:
 
 
 def hit_tokens(status: int, chunk_size: int) -> int:
-    """Converts the result of query_prefetch_status, which counts chunks before LMCache 0.6.0."""
-    return status * chunk_size if IS_BEFORE_0_6 else status
+    """Converts the result of query_prefetch_status, which counts chunks before LMCache 0.5.8."""
+    return status * chunk_size if VERSION < (0, 5, 8) else status
