@@ -244,7 +244,7 @@ class JobsFixture:
 
     def _launch(self, server: Server) -> None:
         log = os.path.join(self.coordinator.run_dir, server.name + ".log")
-        self._command("start", server, log, server.arguments(self.coordinator_url(server)))
+        self._command("start", server, log, [*server.arguments(self.coordinator_url(server)), *self._release.temporary_copies])
 
     def _attach_engine(self, server: Server) -> None:
         wait_until(f"{server.name} is ready", lambda: server.http.status_of("/healthcheck") == 200, START)
