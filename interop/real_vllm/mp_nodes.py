@@ -1,6 +1,5 @@
 """Checks an engine with two ranks that has an MP server for each. The servers write to one directory, as with a shared L2."""
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -23,7 +22,6 @@ class MPNodesTest:
         self._outputs = OutputChecker(seed)
         self._disk = Path(launcher.run_dir, NODES[0].l2_dir)
         self._disk.mkdir()
-        os.symlink(self._disk, os.path.join(launcher.run_dir, NODES[1].l2_dir))
 
     def run(self) -> None:
         self._fixture.start(L1_CHUNKS, engines=[])

@@ -95,7 +95,7 @@ class Recipe:
         })
         if shares_disk:
             position = command.index("--l2-adapter") + 1
-            command[position] = json.dumps(json.loads(command[position]) | {"shared": True})
+            command[position] = json.dumps(json.loads(command[position]) | {"base_path": NODES[0].l2_dir, "shared": True})
         command += ["--no-l1-use-lazy"]
         if p2p:
             command += self._page.command("--p2p-advertise-url", {"10.0.0.5": node.host})
