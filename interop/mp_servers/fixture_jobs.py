@@ -102,8 +102,8 @@ class JobsFixture:
         return sum("P2P" in line and "timed out" in line for line in self._log_lines(server))
 
     def rejected_ports(self, server: Server) -> int:
-        """Returns how often ZeroMQ has rejected the port with which kvctrl makes the server drop a peer."""
-        return sum("ZMQError" in line and ":-1" in line for line in self._log_lines(server))
+        """Returns how often the server's client has rejected the address with which kvctrl makes the server drop a peer."""
+        return sum("ZMQError" in line and ":-1" in line or "ValueError: Invalid IPv6 URL" in line for line in self._log_lines(server))
 
     def wait_for_peer(self, server: Server) -> None:
         wait_until(f"{server.name} has a P2P peer", lambda: server.status()["p2p_peers"], TIMEOUT_SECONDS)
