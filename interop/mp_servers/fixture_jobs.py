@@ -248,7 +248,8 @@ class JobsFixture:
 
     def _attach_engine(self, server: Server) -> None:
         wait_until(f"{server.name} is ready", lambda: server.http.status_of("/healthcheck") == 200, START)
-        self._command("engine", server, f"tcp://127.0.0.1:{server.engine_port}", CHUNK_KIB)
+        address = f"tcp://127.0.0.1:{server.engine_port}"  # After a restart, gRPC can still be backing off from it.
+        wait_until(f"{server.name} has an engine", lambda: isinstance(self._command("engine", server, address, CHUNK_KIB), int), TIMEOUT_SECONDS)
         wait_until(f"{server.name} is registered", lambda: self.listing(server), TIMEOUT_SECONDS)
 
     def _engine(self, command: str, server: Server, prompt: int, tenant: str = "") -> Any:
