@@ -191,7 +191,7 @@ def _(fixture: JobsFixture) -> Any:
 
 
 @step("crash", "mp-0 is killed while mp-1 looks up an uncached prompt, and stays down",
-      {"listed port": -1, "peers of mp-1": []})
+      {"listed with an unusable address": True, "peers of mp-1": []})
 def _(fixture: JobsFixture) -> Any:
     victim, peer = fixture.small, fixture.large
     wait_for_reads(fixture, peer, victim, AFTER_RESTART)
@@ -200,7 +200,7 @@ def _(fixture: JobsFixture) -> Any:
     fixture.kill(victim)
     killed = time.monotonic()
     with fixture.looking_up(peer, UNKNOWN_PROMPT) as lookup_seconds:
-        port = wait_until(f"{victim.name} is withdrawn", lambda: fixture.withdrawn_listing(victim), TIMEOUT_SECONDS)["mq_port"]
+        listing = wait_until(f"{victim.name} is withdrawn", lambda: fixture.withdrawn_listing(victim), TIMEOUT_SECONDS)
         withdrawn = time.monotonic() - killed
         wait_until(f"{peer.name} has dropped {victim.name}", lambda: not peer.status()["p2p_peers"], TIMEOUT_SECONDS)
         dropped = time.monotonic() - killed
@@ -209,7 +209,8 @@ def _(fixture: JobsFixture) -> Any:
     timeouts = fixture.p2p_timeouts(peer) - earlier_timeouts
     fixture.remarks.append(f"withdrawn after {withdrawn:.1f} s, dropped after {dropped:.1f} s; "
                            f"{timeouts} timeouts, slowest lookup {max(lookup_seconds):.1f} s")
-    return {"listed port": port, "peers of mp-1": peer.status()["p2p_peers"]}
+    is_unusable = listing["mq_port"] == -1 or listing["ip"] == "[127.0.0.1"  # for ZeroMQ, and for gRPC
+    return {"listed with an unusable address": is_unusable, "peers of mp-1": peer.status()["p2p_peers"]}
 
 
 @step("restart", "mp-0 returns, and is then killed and restarted at once: the servers read from each other after both", True)
