@@ -184,9 +184,9 @@ class JobsFixture:
         return next((entry for entry in self.request("GET", "/instances")["instances"] if entry["instance_id"] == server.name), {})
 
     def withdrawn_listing(self, server: Server) -> dict[str, Any]:
-        """Returns the server's entry in GET /instances if it does not have the server's port for P2P lookups."""
+        """Returns the server's entry in GET /instances if it has no usable address for P2P lookups."""
         entry = self.listing(server)
-        return entry if entry.get("mq_port") != server.engine_port else {}
+        return entry if entry and (entry["mq_port"] <= 0 or entry["ip"] != "127.0.0.1") else {}
 
     def listed(self, server: Server, prompts: Iterable[int]) -> list[int]:
         """Returns the prompts that the directory lists in full on the server."""
