@@ -19,8 +19,7 @@ from typing import Any
 
 import mp_engine
 import torch
-from mp_client import IPCCacheServerKey
-from mp_client import hit_tokens
+from mp_client import IPCCacheServerKey, hit_tokens
 from mp_engine import BLOCK, MODEL, WORKERS, Engine
 
 PATIENCE = mp_engine.PATIENCE = 10.0  # Longer than any stall by a peer, but short enough to notice a restart soon.
