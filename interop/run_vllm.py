@@ -84,6 +84,12 @@ def select_parts(args: argparse.Namespace, pair: Pair) -> list[Part]:
     return [part for part in parts if part.for_all_pairs or pair == PAIRS[0] or (args.only and args.pair)]
 
 
+def select_steps(args: argparse.Namespace, part: Part, installation: install.Installation) -> dict[str, str | None]:
+    """Returns the requested steps, each with the reason why it cannot run, if there is one."""
+    steps = [step for step in args.steps or () if step in part.steps] or part.steps
+    return {step: part.step_obstacle(installation, step) for step in steps}
+
+
 def first_obstacle(checks: Sequence[Check], installation: install.Installation) -> str | None:
     return next(filter(None, (check(installation) for check in checks)), None)
 
@@ -108,6 +114,10 @@ class Run:
                 continue
             if reason := first_obstacle(part.prerequisites, installation):
                 self._skip(f"{title}: {reason}")
+                continue
+            steps = select_steps(self._args, part, installation)
+            self._results += [("not run", f"the step {step} of {title}: {reason}") for step, reason in steps.items() if reason]
+            if steps and all(steps.values()):
                 continue
             print(f"\n{title}", flush=True)
             try:
@@ -182,7 +192,7 @@ def run_in_namespace(args: argparse.Namespace, part: str, installation: dict[str
 
 def run_job(args: argparse.Namespace, part: Part, installation: install.Installation, directory: str, router: install.Router | None) -> None:
     launcher = Launcher(installation, directory, with_plugin=part.uses_plugin(installation))
-    steps = [step for step in args.steps or () if step in part.steps] or part.steps
+    steps = [step for step, obstacle in select_steps(args, part, installation).items() if not obstacle]
     try:
         part.run(Job(launcher, args.seed, steps, args.output, router))
     finally:

@@ -13,6 +13,7 @@ from pathlib import Path
 import release
 from processes import wait_until
 from real_vllm.client import call
+from real_vllm.install import Installation
 from real_vllm.launcher import Launcher
 from real_vllm.model import MAX_MODEL_TOKENS, Model
 from real_vllm.mp_fixture import HEARTBEATS_PER_ENGINE, RECONNECTED, MPFixture
@@ -72,21 +73,25 @@ def _shut_down(end: socket.socket) -> None:
         end.shutdown(socket.SHUT_RDWR)
 
 
+def missing_transport(installation: Installation, transport: str) -> str | None:
+    is_removed = transport == "zmq" and release.numbers(installation.versions["lmcache"]) >= (0, 6)
+    return "this LMCache has no ZeroMQ transport" if is_removed else None
+
+
 class MPConnectionsTest:
     """Each node has one of the transports, and its engine connects through a proxy."""
 
     def __init__(self, launcher: Launcher, model: Model, seed: int) -> None:
         self._outputs = OutputChecker(seed)
         self._frozen = Path(launcher.run_dir, "frozen")  # See inside/vllm_plugins/lmcache_cpu_server.py.
-        has_zmq = release.numbers(launcher.installation.versions["lmcache"]) < (0, 6)
-        self._nodes = {transport: node for transport, node in zip(STEPS, NODES) if has_zmq or transport != "zmq"}
+        self._nodes = {transport: node for transport, node in zip(STEPS, NODES) if not missing_transport(launcher.installation, transport)}
         flags = {node: ("--transport", transport, "--max-gpu-workers", "4") for transport, node in self._nodes.items()}
         self._fixture = MPFixture(launcher, model, server_flags=flags)
 
     def run(self, steps: Sequence[str]) -> None:
         fixture = self._fixture
         fixture.start(L1_CHUNKS, engines=[])
-        for transport in filter(self._nodes.__contains__, steps):
+        for transport in steps:
             self._node = node = self._nodes[transport]
             self._engine, self._proxy = Engine(node.server_id, node.engine_url), Proxy(node.host)
             options: dict[str, object] = {"host": f"{'tcp' if transport == 'zmq' else transport}://{node.host}", "port": PROXY_PORT}

@@ -97,6 +97,7 @@ class Part:
     prerequisites: Sequence[Check] = ()  # of this machine. With REQUIRE_TOOLS=1, a missing one is a failure.
     prepare: Callable[[Installation], None] | None = None  # It runs while the network is still reachable.
     steps: Sequence[str] = ()  # for --steps
+    step_obstacle: Callable[[Installation, str], str | None] = lambda _installation, _step: None
     for_all_pairs: bool = True  # Otherwise, it runs with the recommended one, unless both --only and --pair are given.
     on_request: bool = False  # It runs only if --only names it.
     with_plugin: bool = True
@@ -188,7 +189,7 @@ PARTS = (
          lambda job: MPRestartsTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
     Part("mp-breaks", "the plugin while the connection to a stalled MP server breaks, or that server dies, over both transports",
          lambda job: mp_connections.MPConnectionsTest(job.launcher, job.model, job.seed).run(job.steps), applies_with=(mp_mode, on_cpu),
-         steps=mp_connections.STEPS),
+         steps=mp_connections.STEPS, step_obstacle=mp_connections.missing_transport),
     Part("mp-keys", "an engine's keys after an upgrade of the plugin, another plugin's weights, an edited config.json and a pruned Hub cache",
          lambda job: mp_keys.MPKeysTest(job.launcher, job.seed).run(job.steps), applies_with=(mp_mode, on_cpu),
          prepare=install.unpack_previous_plugin, steps=mp_keys.STEPS),
