@@ -36,8 +36,10 @@ REASONS = {
 
 # The same for what both answer after the same events, as patterns for "path field: LMCache's value, kvctrld's value".
 GETS = {
-    r"/cache/pins\S* (total: 1, 2$|pins: )": "LMCache 0.6.0 lists one key for a pinned chunk; kvctrl lists one for each rank, as 0.5.7 does",
     r'/metrics lmcache_coordinator_metadata_file_writes_total.*: ': "kvctrld has quotas and pins in its log, and no file for them",
     r"/directory/(keys|lookup).* access_count: ": "LMCache counts the reads of each rank's part of a chunk, kvctrld those of the chunk",
     r"/directory/stats blend table_size: ": "LMCache has a table for blend lookups, even if they are off",
+}
+GETS_FROM_0_6 = {
+    r"/cache/pins\S* (total: 1, 2$|pins: )": "LMCache 0.6.0 lists one key for a pinned chunk; kvctrl lists one for each rank, as 0.5.7 does",
 }

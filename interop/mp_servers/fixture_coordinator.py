@@ -305,7 +305,7 @@ class CoordinatorFixture:
             self.prompt(1_000_000, 1_016_384),  # the beginning of mp-0's traffic
             self.prompt(7, 999),  # never stored
         ]
-        found, reasons = gets.compare(theirs.endpoint, ours.replicas[-1].endpoint, lookups)
+        found, reasons = gets.compare(theirs.endpoint, ours.replicas[-1].endpoint, lookups, self.release.version)
         self.remarks += sorted(reasons)
         return found
 

@@ -10,7 +10,8 @@ import re
 from typing import Any
 
 from controllers import Endpoint
-from differences import GETS
+from differences import GETS, GETS_FROM_0_6
+from release import numbers
 
 PATHS = [
     "/healthz", "/status", "/metrics", "/instances", "/instances/usage", "/instances/mp-0/usage", "/instances/mp-1/usage",
@@ -24,8 +25,8 @@ PATHS = [
 TIMES = re.compile(r"time$|_time_|seconds|timestamp|delay|passes")
 
 
-def compare(theirs: Endpoint, ours: Endpoint, lookups: list[dict[str, Any]]) -> tuple[dict[str, str], set[str]]:
-    """Returns the unexplained differences by path and field, and the reasons that differences.GETS gives for all others."""
+def compare(theirs: Endpoint, ours: Endpoint, lookups: list[dict[str, Any]], version: str) -> tuple[dict[str, str], set[str]]:
+    """Returns the unexplained differences by path and field, and the reasons that differences.py gives for all others."""
     found: dict[str, str] = {}
     requests = [("GET", path, None) for path in PATHS] + [("POST", "/directory/lookup", lookup) for lookup in lookups]
     for method, path, body in requests:
@@ -35,8 +36,9 @@ def compare(theirs: Endpoint, ours: Endpoint, lookups: list[dict[str, Any]]) -> 
         differ(path, {"status": their_status, "": parsed(their_answer)}, {"status": our_status, "": parsed(our_answer)}, found)
 
     explained = {}
+    reasons = GETS | (GETS_FROM_0_6 if numbers(version) >= (0, 6) else {})
     for name, values in found.items():
-        for pattern, reason in GETS.items():
+        for pattern, reason in reasons.items():
             if re.match(pattern, f"{name}: {values}"):
                 explained[name] = reason
     return {name: values for name, values in found.items() if name not in explained}, set(explained.values())
