@@ -95,6 +95,7 @@ def _install_valkey(lmcache: release.Release) -> str:
 
 PLUGIN = Need("the parts that need the engine plugin", _check_plugin)
 MP = Need("the MP coordinator", partial(_check_version, (0, 5, 7), "engines of this release do not ask it for their chunk size"))
+SKIP_L1 = Need("the prefetch policy skip_l1", partial(_check_version, (0, 5, 8), "it is this release's default"))
 COMPRESSION = Need("transfers of compressed chunks", partial(_check_version, (0, 4, 7), "this release compresses only on a GPU"))
 P2P = Need("in-process engines, P2P between MP servers, jobs and the hit rate", release.Release.add_p2p)
 NETWORKS = Need("engines on separate networks", lambda _: fixture_networks.prepare())
@@ -198,6 +199,8 @@ PARTS = (
          _adapters, [MP], [RCLONE, P2P, VALKEY], group="coordinator"),
     Part("jobs", "moves, drains and warm-ups", steps_jobs.STEPS,
          lambda s: JobsFixture(s.coordinator(), s.lmcache, s.ports), [MP, P2P], group="coordinator"),
+    Part("jobs-skip-l1", "the same with servers that do not keep what they read", steps_jobs.STEPS,
+         lambda s: JobsFixture(s.coordinator(), s.lmcache, s.ports, skip_l1=True), [MP, P2P, SKIP_L1], group="coordinator"),
     Part("gaps", "event gaps, with ten replica kills if it runs alone", steps_gaps.STEPS,
          lambda s: GapsFixture(s.coordinators(), s.lmcache, s.ports, kills=10 if s.is_alone else 3), [MP], [P2P], group="coordinator"),
     Part("hitrate", "the hit rate", steps_hitrate.STEPS,

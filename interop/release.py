@@ -38,8 +38,7 @@ class Release:
         self.standalone = "lmcache.inprocess.standalone" if moved else "lmcache.v1.standalone"
         # Pins must last longer than any run, because a clear does not remove pinned chunks.
         self.settings = {} if moved else {"pin_timeout_sec": 3600}
-        # Since 0.5.8, an MP server keeps what it has loaded in L1. The scenarios need the harder case of temporary copies.
-        self.temporary_copies = ["--l2-prefetch-policy", "skip_l1"] if numbers(version) >= (0, 5, 8) else []
+        self.keeps_loads = numbers(version) >= (0, 5, 8)  # By default, an MP server keeps in L1 what it has read from a peer or L2.
         self._packages = [packages] if packages else []
         self.p2p = False  # whether MP servers can read from each other
 

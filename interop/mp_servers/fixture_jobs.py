@@ -55,12 +55,14 @@ class Server:
 class JobsFixture:
     """Runs the processes and sends the requests of steps_jobs.py. Prompts are identified by number and share no prefix."""
 
-    def __init__(self, coordinator: Coordinator, release: Release, ports: Ports) -> None:
+    def __init__(self, coordinator: Coordinator, release: Release, ports: Ports, skip_l1: bool = False) -> None:
         self.coordinator = coordinator
         self.remarks: list[str] = []
         self.small = Server.allocate("mp-0", 32, ports)
         self.large = Server.allocate("mp-1", 128, ports)
         self.servers: tuple[Server, ...] = (self.small, self.large)
+        self.has_temporary_copies = skip_l1 or not release.keeps_loads
+        self._policy = ["--l2-prefetch-policy", "skip_l1"] if skip_l1 else []
         self._release = release
         self._forks: Process | None = None
 
@@ -244,7 +246,7 @@ class JobsFixture:
 
     def _launch(self, server: Server) -> None:
         log = os.path.join(self.coordinator.run_dir, server.name + ".log")
-        self._command("start", server, log, [*server.arguments(self.coordinator_url(server)), *self._release.temporary_copies])
+        self._command("start", server, log, [*server.arguments(self.coordinator_url(server)), *self._policy])
 
     def _attach_engine(self, server: Server) -> None:
         wait_until(f"{server.name} is ready", lambda: server.http.status_of("/healthcheck") == 200, START)

@@ -59,7 +59,7 @@ class MPServer:
             "--l1-size-gb", str(L1_GB), "--no-l1-use-lazy", "--eviction-policy", "LRU",
             "--l2-adapter", json.dumps(l2),
             "--coordinator-url", self._url, "--coordinator-advertise-ip", "127.0.0.1", "--coordinator-event-reporting",
-            "--trace-level", "events", "--trace-output", self.trace, *self._release.temporary_copies,
+            "--trace-level", "events", "--trace-output", self.trace,
         ]
         if self._release.p2p:
             command += ["--p2p-advertise-url", f"127.0.0.1:{self._p2p}"]

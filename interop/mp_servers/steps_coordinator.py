@@ -62,7 +62,11 @@ def servers_find_their_peers(fixture: CoordinatorFixture) -> Any:
 
 @step("p2p", "mp-1 is asked for the prompt of mp-0, and gives its engine the right content", 1024)
 def server_reads_from_peer(fixture: CoordinatorFixture) -> Any:
-    return fixture.servers[1].do("retrieve", *FIRST_OF_MP0, "")
+    tokens = fixture.servers[1].do("retrieve", *FIRST_OF_MP0, "")
+    if fixture.release.keeps_loads:
+        wait_until("mp-1's copy is listed", lambda: fixture.holders(*FIRST_OF_MP0).get("mp-1 l1") == KEYS, 15)
+        fixture.servers[1].do("clear")  # The moves below need a target without the prompt.
+    return tokens
 
 
 @step("clear", "mp-0's L1 is cleared", {"mp-0 l2": KEYS})

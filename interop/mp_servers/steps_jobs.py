@@ -6,6 +6,7 @@ empties the other server, because an engine would otherwise hit through P2P.
 
 from __future__ import annotations
 
+import itertools
 import json
 import time
 from typing import Any
@@ -33,8 +34,7 @@ NEW_PROMPTS = range(200, 232)
 UNKNOWN_PROMPT = 300  # no server holds it, so each lookup asks the peer
 LOOKUP_INTERVAL_SECONDS = 0.25
 LOOKUPS_AFTER_STOP = 20
-AFTER_RESTART = 400  # stored on the restarted server
-ON_PEER = 401
+READ_ONCE = itertools.count(400)  # A server that keeps what it reads would not ask its peer for the same prompt again.
 
 
 @step("start", "two servers start and find each other: their P2P peers", [["mp-1"], ["mp-0"]])
@@ -55,7 +55,7 @@ def _(fixture: JobsFixture) -> Any:
     fixture.begin_reads(target, [MOVED_AFTER_REPORT])
     fixture.wait_until_listed(target, [MOVED_AFTER_REPORT])
     fixture.begin_reads(target, [MOVED_BEFORE_REPORT])
-    require_temporary_copies(target)
+    check_kind_of_copies(fixture, target)
     job_ids = {prompt: fixture.start_move(source, target, prompt) for prompt in reversed(prompts)}
     fixture.let_jobs_run(job_ids.values(), QUEUE_SECONDS)
     read = fixture.finish_reads(target, being_read)
@@ -63,7 +63,7 @@ def _(fixture: JobsFixture) -> Any:
     fixture.remarks.append(f"status by prompt: {statuses}")
 
     moved = [prompt for prompt in prompts if statuses[prompt] == "done"]
-    anywhere = fixture.hits(target, prompts)
+    anywhere = fixture.hits(source, prompts)  # On the target, this read could leave the copy that the move owes.
     fixture.clear(source)
     on_target = fixture.hits(target, prompts)
     return {
@@ -129,7 +129,7 @@ def _(fixture: JobsFixture) -> Any:
     fixture.wait_until_listed(source, DRAINED)
     fixture.begin_reads(target, DRAINED_WHILE_READ)
     fixture.wait_until_listed(target, DRAINED_WHILE_READ)
-    require_temporary_copies(target)
+    check_kind_of_copies(fixture, target)
 
     job_id = fixture.start_job("drain", source)
     fixture.let_jobs_run([job_id], QUEUE_SECONDS)
@@ -194,7 +194,7 @@ def _(fixture: JobsFixture) -> Any:
       {"listed with an unusable address": True, "peers of mp-1": []})
 def _(fixture: JobsFixture) -> Any:
     victim, peer = fixture.small, fixture.large
-    wait_for_reads(fixture, peer, victim, AFTER_RESTART)
+    wait_for_reads(fixture, peer, victim)
     earlier_timeouts = fixture.p2p_timeouts(peer)
     earlier_rejections = fixture.rejected_ports(peer)
     fixture.kill(victim)
@@ -216,20 +216,19 @@ def _(fixture: JobsFixture) -> Any:
 @step("restart", "mp-0 returns, and is then killed and restarted at once: the servers read from each other after both", True)
 def _(fixture: JobsFixture) -> Any:
     victim, peer = fixture.small, fixture.large
-    fixture.store(peer, [ON_PEER])
     for name, restart in ("late", fixture.start_again), ("immediate", fixture.restart):
         restart(victim)
         registered = fixture.listing(victim)["registration_time"]
-        wait_for_reads(fixture, peer, victim, AFTER_RESTART)
+        wait_for_reads(fixture, peer, victim)
         fixture.remarks.append(f"{name} restart: readable {time.time() - registered:.1f} s after the registration")
-        wait_for_reads(fixture, victim, peer, ON_PEER)
+        wait_for_reads(fixture, victim, peer)
     return True
 
 
-def wait_for_reads(fixture: JobsFixture, reader: Server, holder: Server, prompt: int) -> None:
-    """Waits until one server reads a prompt from the other over P2P. It keeps no copy."""
-    if not fixture.listed(holder, [prompt]):
-        fixture.store(holder, [prompt])
+def wait_for_reads(fixture: JobsFixture, reader: Server, holder: Server) -> None:
+    """Waits until one server reads a new prompt from the other over P2P."""
+    prompt = next(READ_ONCE)
+    fixture.store(holder, [prompt])
 
     def reads() -> list[int]:
         time.sleep(LOOKUP_INTERVAL_SECONDS)
@@ -242,10 +241,11 @@ def without(prompts: range | list[int], excluded: range | list[int]) -> list[int
     return [prompt for prompt in prompts if prompt not in excluded]
 
 
-def require_temporary_copies(server: Server) -> None:
-    """Fails if the waiting requests hold no temporary copies, because the scenario would then test nothing."""
-    if l1_status(server)["temporary_count"] == 0:
-        raise RuntimeError(f"{server.name} holds no temporary copies while requests wait")
+def check_kind_of_copies(fixture: JobsFixture, server: Server) -> None:
+    """Fails if the copies of the waiting requests are not of the kind that the scenario is meant to test."""
+    count = l1_status(server)["temporary_count"]
+    if (count > 0) != fixture.has_temporary_copies:
+        raise RuntimeError(f"{server.name} holds {count} temporary copies while requests wait")
 
 
 def above_watermark(server: Server) -> bool:
