@@ -73,8 +73,12 @@ func (c *Commander) Delete(ctx context.Context, r Request, selections ...Selecti
 	selection := Merge(selections)
 	job := r.operation()
 	var pins pinnedPrompt
+	deleted := map[chunks.Name]bool{}
 	if r.Force {
 		pins.digest = directory.DigestPrompt(r.Prompt.Tokens)
+		for _, key := range selection.Keys {
+			deleted[key.Name()] = true
+		}
 	}
 	r.Prompt.Tokens = nil
 	send := func(ctx context.Context, server directory.Server, w *warnings) (Removed, int64, error) {
@@ -87,7 +91,7 @@ func (c *Commander) Delete(ctx context.Context, r Request, selections ...Selecti
 		}
 		for i := 0; i < len(selections) && err == nil && r.Force && r.Tier != "l1"; i++ {
 			pins.worldSize = cmp.Or(selections[i].World, int(r.Prompt.WorldSize))
-			if err = c.releasePins(ctx, pins, selections[i], pinRevision); err != nil {
+			if err = c.releasePins(ctx, pins, selections[i], deleted, pinRevision); err != nil {
 				err = fmt.Errorf("%d keys deleted, but some are still pinned: %w", result.Deleted, err)
 			}
 		}
