@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -32,40 +33,104 @@ func (f *variantFleet) chunksOf(prompt []uint32) [][]byte {
 // LMCache keeps a count for each chunk, whichever form a pin or a release has.
 func TestKeys_PinsAreCountedByChunk(t *testing.T) {
 	prompts := [][]uint32{sequence(16), append(sequence(8), 9, 9, 9, 9), sequence(4), {7, 7, 7, 7, 8, 8, 8, 8}}
-	for _, world := range []string{`"world_size":2,`, ""} {
-		withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
-			random := rand.New(rand.NewPCG(1, 1))
-			counts := map[string]int64{}
-			for step := range 150 {
-				prompt := prompts[random.IntN(len(prompts))]
-				named := f.chunksOf(prompt)
-				method, change := "POST", int64(1)
-				body := `{"model_name":"m",` + world + `"token_ids":` + tokensJSON(prompt) + `}`
-				if kind := random.IntN(5); kind > 0 {
-					named = slices.DeleteFunc(named, func([]byte) bool { return random.IntN(4) == 0 })
-					if body = keysBody(slices.Concat(named, named), ""); len(named) == 0 {
-						continue
-					}
-					if kind > 1 {
-						method, change = "DELETE", -1
-					}
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+		random := rand.New(rand.NewPCG(1, 1))
+		counts := map[string]int64{}
+		for step := range 150 {
+			prompt := prompts[random.IntN(len(prompts))]
+			named := f.chunksOf(prompt)
+			method, change := "POST", int64(1)
+			body := promptBody(prompt, "")
+			if kind := random.IntN(5); kind > 0 {
+				named = slices.DeleteFunc(named, func([]byte) bool { return random.IntN(4) == 0 })
+				if body = keysBody(slices.Concat(named, named), ""); len(named) == 0 {
+					continue
 				}
-				mustSend(t, r, method, "/cache/pins", body)
-				for _, hash := range named {
-					counts[string(hash)] = max(counts[string(hash)]+change, 0)
+				if kind > 1 {
+					method, change = "DELETE", -1
 				}
-				for hash, want := range counts {
-					for rank := range 2 {
-						key := chunks.Key{Hash: []byte(hash), Model: "m", Rank: chunks.KVRank(2, rank)}
-						if got := r.dir.Pinned(key); got != want {
-							t.Fatalf("step %d, %s %s: got the count %d for %x, want %d", step, method, body, got,
-								hash, want)
-						}
+			}
+			mustSend(t, r, method, "/cache/pins", body)
+			for _, hash := range named {
+				counts[string(hash)] = max(counts[string(hash)]+change, 0)
+			}
+			for hash, want := range counts {
+				for rank := range 2 {
+					key := chunks.Key{Hash: []byte(hash), Model: "m", Rank: chunks.KVRank(2, rank)}
+					if got := r.dir.Pinned(key); got != want {
+						t.Fatalf("step %d, %s %s: got the count %d for %x, want %d", step, method, body, got,
+							hash, want)
 					}
 				}
 			}
-		})
-	}
+		}
+	})
+}
+
+// Whichever replicas they reach, concurrent releases take as many counts as they would in sequence.
+func TestKeys_ConcurrentReleases(t *testing.T) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
+		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
+		prompt := sequence(32)
+		named := (&variantFleet{replicas: c}).chunksOf(prompt)
+		mustSend(t, c.all[0], "POST", "/cache/pins", promptBody(prompt, ""))
+		mustSend(t, c.all[0], "POST", "/cache/pins", listedKeysBody(named, suffixOf(1)))
+
+		var releases sync.WaitGroup
+		for i := 2; i < 2*len(named); i++ { // twice for each chunk but the first
+			releases.Go(func() {
+				body := listedKeysBody(named[i/2:i/2+1], suffixOf(1))
+				if got := c.all[i%3].send(t, "DELETE", "/cache/pins?must_be_pinned=true", body); got.Code != 200 {
+					t.Errorf("chunk %d: got %d %s, want 200", i/2, got.Code, got.Body)
+				}
+			})
+		}
+		releases.Wait()
+		for _, r := range c.all {
+			want(t, r.send(t, "DELETE", "/cache/pins?must_be_pinned=true", keysBody(named[1:], "")), 404, "")
+			mustSend(t, r, "DELETE", "/cache/pins", keysBody(named[1:], "")) // It waits for the replica.
+			key := chunks.Key{Model: "m", Rank: chunks.KVRank(2, 1),
+				Tags: chunks.NewTags(map[string]string{"kv_dtype": "bf16"}).WithSuffix(suffixOf(1))}
+			for i, hash := range named {
+				key.Hash = hash
+				if got, want := r.dir.Pinned(key), int64(2*max(1-i, 0)); got != want {
+					t.Errorf("%s: got the count %d for chunk %d, want %d", r.id, got, i, want)
+				}
+			}
+		}
+	})
+}
+
+// A release never unpins a chunk that it does not name, in any world size.
+func TestKeys_PinWithoutWorldSize(t *testing.T) {
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+		named := f.chunksOf(sequence(16))
+		mustSend(t, r, "POST", "/cache/pins", `{"model_name":"m","token_ids":`+tokensJSON(sequence(16))+`}`)
+		for _, step := range []struct {
+			released [][]byte
+			counts   []int64
+			warns    bool
+		}{
+			{named[3:], []int64{1, 1, 1, 1}, true},
+			{[][]byte{named[0], named[2]}, []int64{0, 1, 1, 1}, true},
+			{named[1:2], []int64{0, 0, 1, 1}, false},
+			{named, []int64{0, 0, 0, 0}, false},
+		} {
+			got := r.send(t, "DELETE", "/cache/pins", keysBody(step.released, ""))
+			if got.Code != 200 || strings.Contains(got.Body.String(), "without world_size") != step.warns {
+				t.Errorf("got %d %s, want 200 and warning %t", got.Code, got.Body, step.warns)
+			}
+			for _, world := range []int{1, 2, 8} {
+				var counts []int64
+				for _, hash := range named {
+					counts = append(counts, r.dir.Pinned(chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(world, 0)}))
+				}
+				if !slices.Equal(counts, step.counts) {
+					t.Errorf("got the counts %d with %d ranks, want %d", counts, world, step.counts)
+				}
+			}
+		}
+	})
 }
 
 // The index lists keys with a suffix or deployment tags, which the pin of their prompt need not have.
@@ -124,6 +189,10 @@ func TestKeys_RefusesWhatNeedsAPrompt(t *testing.T) {
 			if got.Code != 422 || !strings.Contains(got.Body.String(), tt.want) {
 				t.Errorf("%s: got %d %s, want 422 with %q", tt.body, got.Code, got.Body, tt.want)
 			}
+		}
+
+		for _, method := range []string{"POST", "DELETE"} {
+			want(t, r.send(t, method, "/cache/pins", keysBody(named, ""), "Idempotency-Key", "once"), 422, "")
 		}
 
 		mustSend(t, r, "POST", "/cache/pins", promptBody(sequence(8), `,"pin_id":"p"`))

@@ -1,75 +1,162 @@
 package api
 
 import (
+	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/mpfsm"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
 // This file pins and releases chunks that a request names by keys. They need not form a prompt, so each key gets a
 // count of its own (see directory.Pin).
 
+// commitFunc commits a log entry, and returns its encoded result.
+type commitFunc func(entry []byte) (result any, err error)
+
 // pinKeys adds one count to each chunk.
 func (s *Server) pinKeys(w http.ResponseWriter, r *http.Request, named namedChunks) error {
-	if err := s.changeCounts(w, r, named.keys(), +1); err != nil {
+	commit := func(entry []byte) (any, error) {
+		return proposeOperatorWrite(s, w, r, "the pin of keys", adviceCheckPins, entry,
+			func(result any) (any, error) { return result, nil })
+	}
+	if err := refuseIdempotencyKey(r); err != nil {
+		return err
+	}
+	if err := changeCounts(commit, named.keys(), +1); err != nil {
 		return err
 	}
 	return s.WriteJSON(w, http.StatusOK, pinResponse{Chunks: named.numChunks, Keys: named.numKeys, Status: "pinned"})
 }
 
-// releaseKeys takes one count from each chunk that has one, however it was pinned. The caller has caught up with the
-// leader.
-func (s *Server) releaseKeys(w http.ResponseWriter, r *http.Request, named namedChunks, mustBePinned bool) error {
-	response := pinResponse{Chunks: named.numChunks, Keys: named.numKeys, Status: "unpinned"}
-	keys := named.keys()
-	plan := s.opts.Directory.PlanChunkRelease(keys)
-	if len(plan.Keys)+len(plan.Prefixes) == 0 {
-		if mustBePinned {
-			return errPromptNotPinned()
-		}
-		if slices.ContainsFunc(keys, func(key chunks.Key) bool { return s.opts.Directory.Pinned(key) > 0 }) {
-			response.Warnings = []string{"nothing was released: keys release neither leases nor pins with an ID; " +
-				"GET /cache/pin-objects lists them"}
-		}
+// refuseIdempotencyKey keeps a client from relying on a retry, which would change the counts again.
+func refuseIdempotencyKey(r *http.Request) error {
+	if idempotencyKey(r, "") != "" {
+		return valueError("Idempotency-Key is only supported with token_ids", []byte("null"), "header")
 	}
-	if err := s.changeCounts(w, r, plan.Keys, -1); err != nil {
+	return nil
+}
+
+// keyRelease is the leader's response to a release by keys.
+type keyRelease struct {
+	Released bool `json:"released"` // Some chunk has lost a count.
+	Stays    bool `json:"stays"`    // Some chunk has a pin that keys cannot release.
+}
+
+// releaseKeys has the leader take one count from each chunk that has one. rawKeys is the JSON from which named was read.
+func (s *Server) releaseKeys(w http.ResponseWriter, r *http.Request, named namedChunks, rawKeys []byte,
+	mustBePinned bool) error {
+	if err := refuseIdempotencyKey(r); err != nil {
 		return err
 	}
-	for i, prefix := range plan.Prefixes {
-		if err := s.releasePrefix(w, r, prefix, plan.Revision); err != nil {
-			return afterPartialChange(err, len(plan.Keys)+i > 0)
-		}
+	body, err := s.Perform(r, "/cache/pins", fmt.Appendf(nil, `{"keys":%s}`, rawKeys))
+	if err != nil {
+		return err
 	}
+	var release keyRelease
+	if err := json.Unmarshal(body, &release); err != nil {
+		return err
+	}
+	if mustBePinned && !release.Released {
+		return errPromptNotPinned()
+	}
+	response := pinResponse{Chunks: named.numChunks, Keys: named.numKeys, Status: "unpinned"}
+	if release.Stays {
+		response.Warnings = []string{"some chunks stay pinned: keys release neither leases nor pins with an ID, " +
+			"and a pin without world_size only from its first chunk on; GET /cache/pin-objects lists them"}
+	}
+	_ = s.UpToDate(r, replica.DefaultHold) // so that the next read sees the release, which has succeeded in any case
+	s.SetReplicaHeaders(w.Header())
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-func (s *Server) releasePrefix(w http.ResponseWriter, r *http.Request, prefix directory.PrefixRelease,
-	revision uint64) error {
-	if err := s.changeCounts(w, r, prefix.Kept, +1); err != nil {
+// keyReleaseMutation runs releases by keys one at a time. The log has no entry for such a release, so it is planned
+// from the current counts, and two concurrent plans could take the same one.
+func (s *Server) keyReleaseMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
+	named, err := namedFromBody(body)
+	if err != nil {
+		return nil, err
+	}
+	mutation, err := s.newMutation(opts, "the release of pinned keys")
+	if err != nil {
+		return nil, err
+	}
+	mutation.Open = func(_ rest.Code, _ bool, detail string) error {
+		return &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: detail + ": " + adviceCheckPins}
+	}
+	mutation.Act = func(ctx context.Context) (int, any, error) {
+		select {
+		case s.keyReleaseTurn <- struct{}{}:
+			defer func() { <-s.keyReleaseTurn }()
+		case <-ctx.Done():
+			return 0, nil, rest.Problemf(rest.CodeBusy, "nothing was released: too many other releases were waiting")
+		}
+		release, err := s.commitKeyRelease(ctx, named.keys())
+		return http.StatusOK, release, err
+	}
+	return mutation, nil
+}
+
+// commitKeyRelease plans a release and commits its entries. Once it has begun, it finishes even if the client leaves.
+func (s *Server) commitKeyRelease(ctx context.Context, keys []chunks.Key) (keyRelease, error) {
+	if _, err := s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable}); err != nil {
+		return keyRelease{}, err
+	}
+	commit := func(entry []byte) (any, error) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), replica.DefaultHold)
+		defer cancel()
+		applied, err := s.commitEntry(ctx, entry)
+		return applied.Result, err
+	}
+	plan := s.opts.Directory.PlanChunkRelease(keys)
+	release := keyRelease{Released: len(plan.Keys)+len(plan.Prefixes) > 0, Stays: plan.IsPartial}
+	if !release.Released {
+		release.Stays = slices.ContainsFunc(keys, func(key chunks.Key) bool { return s.opts.Directory.Pinned(key) > 0 })
+	}
+	if err := changeCounts(commit, plan.Keys, -1); err != nil {
+		return release, err
+	}
+	for i, prefix := range plan.Prefixes {
+		if err := s.releasePrefix(commit, prefix, plan.Revision); err != nil {
+			return release, afterPartialChange(err, len(plan.Keys)+i > 0)
+		}
+	}
+	return release, nil
+}
+
+func (s *Server) releasePrefix(commit commitFunc, prefix directory.PrefixRelease, revision uint64) error {
+	if err := changeCounts(commit, prefix.Kept, +1); err != nil {
 		return err
 	}
-	request := directory.ReleaseRequest{
+	uploads, payload := mpfsm.SplitPinPayload(prefix.Hashes, s.deadlineBase())
+	release := mpfsm.EncodeRelease(directory.ReleaseRequest{
 		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseKeys, Level5: true,
-		Tenant: &prefix.Scope.Salt, Scope: prefix.Scope, Width: prefix.Width,
+		Tenant: &prefix.Scope.Salt, Scope: prefix.Scope, Width: prefix.Width, Payload: payload,
+	})
+	for _, entry := range append(uploads, release) {
+		var status directory.PinStatus
+		result, err := commit(entry)
+		if err == nil {
+			status, err = mpfsm.DecodePinStatus(result)
+		}
+		if err == nil && status != directory.PinOK && status != directory.PinNotFound {
+			err = rest.Problemf(rest.CodeBusy, "too many other pin requests were in progress")
+		}
+		if err != nil {
+			return afterPartialChange(err, len(prefix.Kept) > 0)
+		}
 	}
-	var status directory.PinStatus
-	var err error
-	if request.Payload, err = s.uploadPayload(w, r, prefix.Hashes); err == nil {
-		status, err = proposeOperatorWrite(s, w, r, "the release of pinned keys", adviceCheckPins,
-			mpfsm.EncodeRelease(request), mpfsm.DecodePinStatus)
-	}
-	if status == directory.PinStale {
-		err = rest.Problemf(rest.CodeBusy, "too many other pin requests were in progress")
-	}
-	return afterPartialChange(err, len(prefix.Kept) > 0)
+	return nil
 }
 
 // releaseVariant commits one part of the release of a prompt that was pinned by keys.
@@ -94,12 +181,13 @@ func variantNumber(number uint64, scope directory.PinScope) uint64 {
 }
 
 // changeCounts adds change to the count of each key. Many keys take several log entries.
-func (s *Server) changeCounts(w http.ResponseWriter, r *http.Request, keys []chunks.Key, change int) error {
-	decode := func(result any) (struct{}, error) { return struct{}{}, mpfsm.DecodePins(result) }
+func changeCounts(commit commitFunc, keys []chunks.Key, change int) error {
 	hasChanged := false
 	for _, part := range mpfsm.SplitPinKeys(keys) {
-		_, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("a change of the pins of %d keys", len(part)),
-			adviceCheckPins, mpfsm.EncodePins(rand.Uint64(), part, change), decode)
+		result, err := commit(mpfsm.EncodePins(rand.Uint64(), part, change))
+		if err == nil {
+			err = mpfsm.DecodePins(result)
+		}
 		if errors.Is(err, mpfsm.ErrFull) {
 			err = rest.Problemf(rest.CodeBusy, "pins without a TTL may cover at most %d keys; release other pins first",
 				directory.MaxPins)

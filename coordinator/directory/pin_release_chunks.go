@@ -17,6 +17,9 @@ type ChunkRelease struct {
 	Prefixes []PrefixRelease
 	// Revision is the PinRevision that the plan is based on.
 	Revision uint64
+	// IsPartial is true if a chunk keeps its count, because its pin has no world size and an earlier chunk must stay.
+	// Counts of single keys could not protect that one in every world size.
+	IsPartial bool
 }
 
 // PrefixRelease takes one count from each chunk of a prefix.
@@ -36,7 +39,6 @@ type scopedChunk struct {
 
 // wantedChunk is a chunk to release.
 type wantedChunk struct {
-	world    int
 	released bool
 }
 
@@ -66,12 +68,13 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 	wanted := map[scopedChunk]*wantedChunk{}
 	scopes := map[PinScope]bool{}
 	for _, key := range others {
-		chunk := &wantedChunk{world: chunks.WorldOf(key.Rank)}
-		if key.Rank != chunks.KVRank(chunk.world, 0) {
+		size := chunks.WorldOf(key.Rank)
+		if key.Rank != chunks.KVRank(size, 0) {
 			continue
 		}
+		chunk := new(wantedChunk)
 		for _, key.Tags = range key.Tags.AppendSelectors(nil) {
-			for _, world := range []int{chunk.world, AnyWorld} {
+			for _, world := range []int{size, AnyWorld} {
 				scope := PinScope{Namespace: key.Namespace(), World: world}
 				scopes[scope] = true
 				wanted[scopedChunk{scope, string(key.Hash)}] = chunk
@@ -93,6 +96,9 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 		if prefix, found := planPrefixRelease(o, wanted, counts); found {
 			plan.Prefixes = append(plan.Prefixes, prefix)
 		}
+	}
+	for c, chunk := range wanted {
+		plan.IsPartial = plan.IsPartial || !chunk.released && counts[c] > 0
 	}
 	return plan
 }
@@ -118,6 +124,11 @@ func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
 	chunkAt := func(i int) scopedChunk { return scopedChunk{*o.Scope, string(o.hash(i))} }
 	isDue := func(c scopedChunk) bool { return wanted[c] != nil && !wanted[c].released && counts[c] > 0 }
 	last := o.numChunks() - 1
+	for i := 0; i <= last && o.Scope.anyWorld(); i++ {
+		if c := chunkAt(i); counts[c] > 0 && !isDue(c) {
+			last = i - 1
+		}
+	}
 	for last >= 0 && !isDue(chunkAt(last)) {
 		last--
 	}
@@ -126,7 +137,6 @@ func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
 	}
 
 	release = PrefixRelease{Scope: *o.Scope, Width: o.Width, Hashes: o.Hashes[:(last+1)*o.Width]}
-	sized := PinScope{Namespace: o.Scope.Namespace, World: wanted[chunkAt(last)].world}
 	for i := range last + 1 {
 		switch c := chunkAt(i); {
 		case isDue(c):
@@ -136,7 +146,7 @@ func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
 			counts[c]--
 			fallthrough
 		case !o.Scope.anyWorld(): // The entry would take the count of a key instead; see decrementCounts.
-			release.Kept = slices.AppendSeq(release.Kept, sized.Keys(o.hash(i)))
+			release.Kept = slices.AppendSeq(release.Kept, o.Scope.Keys(o.hash(i)))
 		}
 	}
 	return release, true
