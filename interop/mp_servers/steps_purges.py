@@ -69,6 +69,8 @@ def _(fixture: PurgesFixture) -> Any:
     fixture.replace(idle)
     if fixture.hits(idle, [read]) != [read]:  # A server that has never removed a key from L1 would need no probe.
         raise RuntimeError("mp-2 cannot read its old files")
+    if not fixture.has_temporary_copies:
+        fixture.empty_l1(idle)
     idle.http.request("POST", "/cache/prefetches", prompt_fields(held))
     # POST /directory/match would teach kvctrl the token IDs, so ask the server.
     wait_until("mp-2 has loaded the prompt",
