@@ -1,6 +1,7 @@
 package api
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -10,6 +11,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -101,6 +104,32 @@ func TestKeys_ConcurrentReleases(t *testing.T) {
 	})
 }
 
+func TestChunkTurns_OnlySharedChunksWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var turns chunkTurns
+		await := func(hashes ...byte) (func(), error) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			var keys []chunks.Key
+			for _, hash := range hashes {
+				keys = append(keys, chunks.Key{Hash: []byte{hash}})
+			}
+			return turns.await(ctx, keys)
+		}
+		end, _ := await(1, 1, 2)
+		if _, err := await(3, 2); err == nil {
+			t.Error("got a second turn for a chunk")
+		}
+		if _, err := await(3); err != nil {
+			t.Errorf("another chunk: %v", err)
+		}
+		time.AfterFunc(time.Second, end)
+		if _, err := await(2); err != nil {
+			t.Errorf("after the end of the turn: %v", err)
+		}
+	})
+}
+
 // A release never unpins a chunk that it does not name, in any world size.
 func TestKeys_PinWithoutWorldSize(t *testing.T) {
 	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
@@ -123,7 +152,8 @@ func TestKeys_PinWithoutWorldSize(t *testing.T) {
 			for _, world := range []int{1, 2, 8} {
 				var counts []int64
 				for _, hash := range named {
-					counts = append(counts, r.dir.Pinned(chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(world, 0)}))
+					key := chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(world, 0)}
+					counts = append(counts, r.dir.Pinned(key))
 				}
 				if !slices.Equal(counts, step.counts) {
 					t.Errorf("got the counts %d with %d ranks, want %d", counts, world, step.counts)

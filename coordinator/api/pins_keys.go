@@ -53,13 +53,17 @@ type keyRelease struct {
 	Stays    bool `json:"stays"`    // Some chunk has a pin that keys cannot release.
 }
 
-// releaseKeys has the leader take one count from each chunk that has one. rawKeys is the JSON from which named was read.
+// releaseKeys has the leader take one count from each chunk that has one. rawKeys is the JSON form of named.
 func (s *Server) releaseKeys(w http.ResponseWriter, r *http.Request, named namedChunks, rawKeys []byte,
 	mustBePinned bool) error {
 	if err := refuseIdempotencyKey(r); err != nil {
 		return err
 	}
+	s.Committed(r) // This request proposes nothing itself, so it must not hold up those that do.
 	body, err := s.Perform(r, "/cache/pins", fmt.Appendf(nil, `{"keys":%s}`, rawKeys))
+	if p, ok := errors.AsType[*rest.Problem](err); ok && p.Code == rest.CodeNotFound { // It would mean "not pinned".
+		return &rest.Problem{Code: rest.CodeNotReady, Plain: true, Detail: "nothing was released: " + p.Detail}
+	}
 	if err != nil {
 		return err
 	}
@@ -67,21 +71,25 @@ func (s *Server) releaseKeys(w http.ResponseWriter, r *http.Request, named named
 	if err := json.Unmarshal(body, &release); err != nil {
 		return err
 	}
-	if mustBePinned && !release.Released {
+	const limits = "keys release neither leases nor pins with an ID, and a pin without world_size only from its " +
+		"first chunk on"
+	switch {
+	case mustBePinned && !release.Released && release.Stays:
+		return rest.Problemf(codeNotPinned, "nothing was released: %s", limits)
+	case mustBePinned && !release.Released:
 		return errPromptNotPinned()
 	}
 	response := pinResponse{Chunks: named.numChunks, Keys: named.numKeys, Status: "unpinned"}
 	if release.Stays {
-		response.Warnings = []string{"some chunks stay pinned: keys release neither leases nor pins with an ID, " +
-			"and a pin without world_size only from its first chunk on; GET /cache/pin-objects lists them"}
+		response.Warnings = []string{"some chunks stay pinned: " + limits + "; GET /cache/pin-objects lists them"}
 	}
 	_ = s.UpToDate(r, replica.DefaultHold) // so that the next read sees the release, which has succeeded in any case
 	s.SetReplicaHeaders(w.Header())
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-// keyReleaseMutation runs releases by keys one at a time. The log has no entry for such a release, so it is planned
-// from the current counts, and two concurrent plans could take the same one.
+// keyReleaseMutation runs the releases of a chunk one at a time. The log has no entry for a release by keys, so it is
+// planned from the current counts, and two concurrent plans could take the same one.
 func (s *Server) keyReleaseMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
 	named, err := namedFromBody(body)
 	if err != nil {
@@ -95,13 +103,13 @@ func (s *Server) keyReleaseMutation(opts replica.RequestOptions, body rest.Value
 		return &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: detail + ": " + adviceCheckPins}
 	}
 	mutation.Act = func(ctx context.Context) (int, any, error) {
-		select {
-		case s.keyReleaseTurn <- struct{}{}:
-			defer func() { <-s.keyReleaseTurn }()
-		case <-ctx.Done():
-			return 0, nil, rest.Problemf(rest.CodeBusy, "nothing was released: too many other releases were waiting")
+		keys := named.keys()
+		end, err := s.keyReleases.await(ctx, keys)
+		if err != nil {
+			return 0, nil, rest.Problemf(rest.CodeBusy, "nothing was released: others were releasing these chunks")
 		}
-		release, err := s.commitKeyRelease(ctx, named.keys())
+		defer end()
+		release, err := s.commitKeyRelease(ctx, keys)
 		return http.StatusOK, release, err
 	}
 	return mutation, nil

@@ -25,8 +25,8 @@ type Server struct {
 	prompts *prompts.Finder
 	// largeDecodeSlots is a semaphore that limits how many large POST /events bodies are decoded concurrently.
 	largeDecodeSlots chan struct{}
-	// keyReleaseTurn is held while the leader plans and commits a release by keys.
-	keyReleaseTurn chan struct{}
+	// keyReleases orders the releases by keys on the leader.
+	keyReleases chunkTurns
 
 	// Caches of expensive responses.
 	footprintCache    footprintCache
@@ -74,7 +74,6 @@ func New(o Options) (*Server, error) {
 		lookupCounters:   newLookupCounters(),
 		eventCommits:     histogram.New(commitBuckets...),
 		largeDecodeSlots: make(chan struct{}, max(1, cores-1)), // One core stays free for heartbeats.
-		keyReleaseTurn:   make(chan struct{}, 1),
 	}
 	if hasher, err := tokens.New(o.HashAlgorithm, lmcache.DefaultChunkSize); err == nil { // The options were validated.
 		o.Directory.Prefixes().SetHash(hasher.Next)

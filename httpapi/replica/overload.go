@@ -138,7 +138,7 @@ func (rt Route) checkBacklog(timeout time.Duration) error {
 func (s *Server) awaitSlot(ctx context.Context, rt Route, timeout time.Duration, reserved *reservations) error {
 	weight := int64(1)
 	switch {
-	case rt.Fields != nil:
+	case rt.Mutate == nil || rt.Fields != nil:
 		if !s.opts.Node.IsLeader() {
 			weight = followerProposalWeight
 		}
