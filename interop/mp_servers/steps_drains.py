@@ -60,7 +60,7 @@ class Case:
         return flags
 
 
-@step("start", "three servers fill their caches: those that hold the system prompt", ["mp-1"])
+@step("start", "three servers fill their caches: those that wrongly hold or lack the system prompt", [])
 def _(fixture: DrainsFixture) -> Any:
     fixture.start()
     fixture.wait_for_all_peers()
@@ -73,7 +73,8 @@ def _(fixture: DrainsFixture) -> Any:
             fixture.serve(server)
         time.sleep(0.1)  # A server evicts only once a second.
     fixture.wait_until_quiet()
-    return [server.name for server in fixture.servers if fixture.contents(server).l1 & first_prompt]
+    holders = [first] if fixture.has_temporary_copies else fixture.servers  # The others have read it from the first.
+    return [server.name for server in fixture.servers if bool(fixture.contents(server).l1 & first_prompt) != (server in holders)]
 
 
 def run_case(case: Case, fixture: DrainsFixture) -> list[str]:
