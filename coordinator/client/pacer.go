@@ -36,11 +36,12 @@ func (p *Pacer) Pause(took time.Duration, err error) time.Duration {
 		p.previous = took
 		return min(took<<p.timeouts, maxPause)
 	}
-	cost := took
-	if p.previous > 0 { // A single slow response is more likely a stall than an expensive request.
-		cost = min(took, p.previous)
+	// A single slow response is more likely a stall than an expensive request, so only a second one confirms the cost.
+	pause := restFactor * took
+	if p.previous > 0 {
+		pause = pauseFactor * min(took, p.previous)
 	}
 	p.previous = max(took, 1)
 	p.timeouts = 0
-	return min(pauseFactor*cost, maxPause)
+	return min(pause, maxPause)
 }

@@ -15,15 +15,21 @@ func TestPacer(t *testing.T) {
 		pause time.Duration
 	}
 	noAnswer, unreachable := errorf(plan.NoResponse, "timed out"), errorf(plan.Unreachable, "no connection")
-	// After a response, the pause is 60 times the shorter of the last two response times.
+	tooLarge := errorf(plan.BadResponse, "too large")
+	// After a response, the pause is 60 times the shorter of the last two response times. After the first, it
+	// is 4 times the response time.
 	for name, requests := range map[string][]request{
 		"a slow server": {
-			{took: s, pause: 60 * s},
+			{took: s, pause: 4 * s},
 			{took: s, pause: 60 * s},
 			{took: 10 * ms, pause: 600 * ms},
 		},
-		"one stall": {
+		"a stall at the start": {
+			{took: 4 * s, pause: 16 * s},
 			{took: 10 * ms, pause: 600 * ms},
+		},
+		"a later stall": {
+			{took: 10 * ms, pause: 40 * ms},
 			{took: 4 * s, pause: 600 * ms},
 			{took: 10 * ms, pause: 600 * ms},
 		},
@@ -32,12 +38,15 @@ func TestPacer(t *testing.T) {
 			{took: s, pause: 60 * time.Nanosecond}, // The previous response counts as 1 ns.
 			{took: 2 * s, pause: 60 * s},
 		},
-		"a slow error response": {{took: 2 * s, err: errorf(plan.BadResponse, "too large"), pause: 120 * s}},
+		"a slow error response": {
+			{took: 2 * s, err: tooLarge, pause: 8 * s},
+			{took: 2 * s, err: tooLarge, pause: 120 * s},
+		},
 		"no connection": {
 			{took: 4 * s, err: unreachable, pause: 0},
 			{took: 4 * s, err: unreachable, pause: 0},
 		},
-		"a reset connection": {{took: ms, err: noAnswer, pause: 60 * ms}},
+		"a reset connection": {{took: ms, err: noAnswer, pause: 4 * ms}},
 		"timeouts": { // The pause doubles with each timeout, until a response arrives.
 			{took: 100 * s, err: noAnswer, pause: 200 * s},
 			{took: 100 * s, err: noAnswer, pause: 400 * s},

@@ -334,7 +334,7 @@ func TestProber_PacesASlowServer(t *testing.T) {
 		delay      time.Duration
 		most       int // requests in an hour
 	}{
-		{"slow status", "/status", 3 * time.Second, 20},
+		{"slow status", "/status", 3 * time.Second, 21}, // one per 183 s, and one that confirms the first
 		{"status times out", "/status", time.Hour, 12},
 		{"slow health check", "/healthcheck", 3 * time.Second, 90},
 		{"health check times out", "/healthcheck", time.Hour, 90},

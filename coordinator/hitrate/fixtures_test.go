@@ -204,6 +204,17 @@ func (f *fixture) change(id string, change func(*fakeServer)) {
 	f.locked(func() { change(f.servers[id]) })
 }
 
+// stallOneScrape delays the server's next scrape, and returns when that has ended.
+func (f *fixture) stallOneScrape(id string, stall time.Duration) {
+	var before int64
+	f.change(id, func(s *fakeServer) { s.renderTime, before = stall, s.scrapes })
+	for began := false; !began; time.Sleep(time.Second) {
+		f.change(id, func(s *fakeServer) { began = s.scrapes > before })
+	}
+	f.change(id, func(s *fakeServer) { s.renderTime = 0 })
+	time.Sleep(stall)
+}
+
 func (f *fixture) serve(id string, requested, hit uint64) {
 	f.change(id, func(s *fakeServer) {
 		s.requested += requested

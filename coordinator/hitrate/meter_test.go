@@ -171,8 +171,33 @@ func TestMeter_ReportsAServerThatIsTooSlowForTheWindow(t *testing.T) {
 	})
 }
 
-// The pause after the first scrape is longer than the cluster's age, but shorter than the window.
-func TestMeter_DoesNotReportOneSlowScrapeOfANewCluster(t *testing.T) {
+func TestMeter_ResumesSoonAfterOneStall(t *testing.T) {
+	const stall = 4 * time.Second
+	for name, before := range map[string]func(*fixture){
+		"the first scrape of a server": func(*fixture) {},
+		"a later scrape":               func(f *fixture) { f.settle() },
+		"the first scrape of a leader": func(f *fixture) {
+			f.settle()
+			f.elect(1)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFixture(t, func(t *testing.T, f *fixture) {
+				f.start("a", withoutP2P)
+				before(f)
+				f.stallOneScrape("a", stall)
+				f.serve("a", 100, 25)
+				time.Sleep(4 * stall)
+				if got := f.settle().Total.Requested; got != 100 {
+					t.Errorf("got %d tokens, want 100", got)
+				}
+			})
+		})
+	}
+}
+
+// The pause after the second scrape is longer than the cluster's age, but shorter than the window.
+func TestMeter_DoesNotReportASlowServerOfANewCluster(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
 		f.start("a", withoutP2P)
 		f.change("a", func(s *fakeServer) { s.renderTime = 1700 * time.Millisecond })
