@@ -130,6 +130,30 @@ func TestChunkTurns_OnlySharedChunksWait(t *testing.T) {
 	})
 }
 
+// The leader's 404 for an unknown route must not reach the client, which would take it for "not pinned".
+func TestKeys_ReleaseThroughAnOlderLeader(t *testing.T) {
+	withCluster(t, replicas{unknownToPeers: "/cache/pins"}, 3, func(t *testing.T, c *replicas) {
+		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
+		body := keysBody((&variantFleet{replicas: c}).chunksOf(sequence(8)), "")
+		mustSend(t, c.all[0], "POST", "/cache/pins", body)
+		_, followers := c.leaderAndFollowers()
+		got := followers[0].send(t, "DELETE", "/cache/pins?must_be_pinned=true", body)
+		if got.Code != 503 || !strings.Contains(got.Body.String(), "nothing was released: the leader runs an older") {
+			t.Errorf("got %d %s, want 503 with the cause", got.Code, got.Body)
+		}
+	})
+}
+
+func TestKeys_StrictReleaseSaysWhyALeaseStays(t *testing.T) {
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+		mustSend(t, r, "POST", "/cache/pins", promptBody(sequence(8), `,"ttl_seconds":600`))
+		got := r.send(t, "DELETE", "/cache/pins?must_be_pinned=true", keysBody(f.chunksOf(sequence(8)), ""))
+		if got.Code != 404 || !strings.Contains(got.Body.String(), "keys release neither leases nor") {
+			t.Errorf("got %d %s, want 404 with the cause", got.Code, got.Body)
+		}
+	})
+}
+
 // A release never unpins a chunk that it does not name, in any world size.
 func TestKeys_PinWithoutWorldSize(t *testing.T) {
 	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
