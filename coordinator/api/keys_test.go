@@ -1,7 +1,6 @@
 package api
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -11,8 +10,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -100,32 +97,6 @@ func TestKeys_ConcurrentReleases(t *testing.T) {
 					t.Errorf("%s: got the count %d for chunk %d, want %d", r.id, got, i, want)
 				}
 			}
-		}
-	})
-}
-
-func TestChunkTurns_OnlySharedChunksWait(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var turns chunkTurns
-		await := func(hashes ...byte) (func(), error) {
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			defer cancel()
-			var keys []chunks.Key
-			for _, hash := range hashes {
-				keys = append(keys, chunks.Key{Hash: []byte{hash}})
-			}
-			return turns.await(ctx, keys)
-		}
-		end, _ := await(1, 1, 2)
-		if _, err := await(3, 2); err == nil {
-			t.Error("got a second turn for a chunk")
-		}
-		if _, err := await(3); err != nil {
-			t.Errorf("another chunk: %v", err)
-		}
-		time.AfterFunc(time.Second, end)
-		if _, err := await(2); err != nil {
-			t.Errorf("after the end of the turn: %v", err)
 		}
 	})
 }

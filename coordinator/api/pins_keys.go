@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net/http"
 	"slices"
@@ -60,7 +61,7 @@ func (s *Server) releaseKeys(w http.ResponseWriter, r *http.Request, named named
 		return err
 	}
 	s.Committed(r) // This request proposes nothing itself, so it must not hold up those that do.
-	body, err := s.Perform(r, "/cache/pins", fmt.Appendf(nil, `{"keys":%s}`, rawKeys))
+	body, err := s.performKeyRelease(r, rawKeys)
 	if p, ok := errors.AsType[*rest.Problem](err); ok && p.Code == rest.CodeNotFound { // It would mean "not pinned".
 		return &rest.Problem{Code: rest.CodeNotReady, Plain: true, Detail: "nothing was released: " + p.Detail}
 	}
@@ -88,6 +89,23 @@ func (s *Server) releaseKeys(w http.ResponseWriter, r *http.Request, named named
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
+// maxForwardedKeyReleases limits a follower's releases by keys. Each keeps a connection while it waits for its turn on
+// the leader, and all other commands need these connections too.
+const maxForwardedKeyReleases = cluster.MaxForwardedRequests / 8
+
+// performKeyRelease runs keyReleaseMutation on the leader, and returns the body of its response.
+func (s *Server) performKeyRelease(r *http.Request, rawKeys []byte) ([]byte, error) {
+	if !s.opts.Node.IsLeader() {
+		ctx, cancel := context.WithTimeout(r.Context(), commandTimeout/2)
+		defer cancel()
+		if s.forwardedKeyReleases.Acquire(ctx, 1) != nil {
+			return nil, errReleasesAhead()
+		}
+		defer s.forwardedKeyReleases.Release(1)
+	}
+	return s.Perform(r, "/cache/pins", fmt.Appendf(nil, `{"keys":%s}`, rawKeys))
+}
+
 // keyReleaseMutation runs the releases of a chunk one at a time. The log has no entry for a release by keys, so it is
 // planned from the current counts, and two concurrent plans could take the same one.
 func (s *Server) keyReleaseMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
@@ -104,29 +122,61 @@ func (s *Server) keyReleaseMutation(opts replica.RequestOptions, body rest.Value
 	}
 	mutation.Act = func(ctx context.Context) (int, any, error) {
 		keys := named.keys()
-		end, err := s.keyReleases.await(ctx, keys)
+		plan, endTurn, err := s.planKeyRelease(ctx, keys)
 		if err != nil {
-			return 0, nil, rest.Problemf(rest.CodeBusy, "nothing was released: others were releasing these chunks")
+			return 0, nil, err
 		}
-		defer end()
-		release, err := s.commitKeyRelease(ctx, keys)
+		defer endTurn()
+		release, err := s.commitKeyRelease(ctx, keys, plan)
 		return http.StatusOK, release, err
 	}
 	return mutation, nil
 }
 
-// commitKeyRelease plans a release and commits its entries. Once it has begun, it finishes even if the client leaves.
-func (s *Server) commitKeyRelease(ctx context.Context, keys []chunks.Key) (keyRelease, error) {
-	if _, err := s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable}); err != nil {
-		return keyRelease{}, err
+// planKeyRelease returns the plan of a release, which has the turn for every chunk that it changes until endTurn. These
+// can include unnamed chunks, which precede a named one in a pinned prompt. Only a plan shows them.
+func (s *Server) planKeyRelease(ctx context.Context, keys []chunks.Key) (
+	plan directory.ChunkRelease, endTurn func(), err error) {
+	held := chunkSet{}
+	for _, key := range keys {
+		held[string(key.Hash)] = true
 	}
+	for {
+		if endTurn, err = s.keyReleases.await(ctx, held); err != nil {
+			return plan, nil, errReleasesAhead()
+		}
+		if _, err := s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable}); err != nil {
+			endTurn()
+			return plan, nil, err
+		}
+		plan = s.opts.Directory.PlanChunkRelease(keys)
+		needed := maps.Clone(held)
+		for _, prefix := range plan.Prefixes {
+			for hash := range slices.Chunk(prefix.Hashes, prefix.Width) {
+				needed[string(hash)] = true
+			}
+		}
+		if len(needed) == len(held) {
+			return plan, endTurn, nil
+		}
+		endTurn()
+		held = needed
+	}
+}
+
+func errReleasesAhead() error {
+	return rest.Problemf(rest.CodeBusy, "nothing was released: other releases have kept this one waiting for too long")
+}
+
+// commitKeyRelease commits the entries of a plan. Once it has begun, it finishes even if the client leaves.
+func (s *Server) commitKeyRelease(ctx context.Context, keys []chunks.Key, plan directory.ChunkRelease) (
+	keyRelease, error) {
 	commit := func(entry []byte) (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), replica.DefaultHold)
 		defer cancel()
 		applied, err := s.commitEntry(ctx, entry)
 		return applied.Result, err
 	}
-	plan := s.opts.Directory.PlanChunkRelease(keys)
 	release := keyRelease{Released: len(plan.Keys)+len(plan.Prefixes) > 0, Stays: plan.IsPartial}
 	if !release.Released {
 		release.Stays = slices.ContainsFunc(keys, func(key chunks.Key) bool { return s.opts.Directory.Pinned(key) > 0 })

@@ -2,51 +2,72 @@ package api
 
 import (
 	"context"
+	"slices"
 	"sync"
-
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// chunkTurns lets requests that share a chunk take turns, while all others run at once. Its zero value is ready to use.
+// chunkSet is a set of chunk hashes.
+type chunkSet map[string]bool
+
+// chunkTurns lets requests that share a chunk take turns in the order of their arrival, while all others run at once.
+// Its zero value is ready to use.
 type chunkTurns struct {
-	mu   sync.Mutex
-	ends map[string]chan struct{} // by hash; closed when the turn ends
+	mu     sync.Mutex
+	queues map[string][]*turn // by hash, oldest first
 }
 
-// await waits until the caller has the turn for all keys, or ctx ends.
-func (t *chunkTurns) await(ctx context.Context, keys []chunks.Key) (end func(), err error) {
-	ended := make(chan struct{})
-	for other := t.take(keys, ended); other != nil; other = t.take(keys, ended) {
-		select {
-		case <-other:
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
+// A turn begins when it is the first in the queues of all its chunks.
+type turn struct {
+	behind int // the number of queues in which it is not the first
+	begun  chan struct{}
+}
+
+// await waits until the caller has the turn for all hashes, or ctx ends. hashes must not change before the turn ends.
+func (t *chunkTurns) await(ctx context.Context, hashes chunkSet) (end func(), err error) {
+	own := t.join(hashes)
+	select {
+	case <-own.begun:
+		return func() { t.leave(own, hashes) }, nil
+	case <-ctx.Done():
+		t.leave(own, hashes)
+		return nil, ctx.Err()
 	}
-	return func() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		for _, key := range keys {
-			delete(t.ends, string(key.Hash))
-		}
-		close(ended)
-	}, nil
 }
 
-// take begins a turn for all keys, or else returns the end of one that is in its way.
-func (t *chunkTurns) take(keys []chunks.Key, ended chan struct{}) (other chan struct{}) {
+func (t *chunkTurns) join(hashes chunkSet) *turn {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, key := range keys {
-		if other := t.ends[string(key.Hash)]; other != nil {
-			return other
+	if t.queues == nil {
+		t.queues = map[string][]*turn{}
+	}
+	own := &turn{begun: make(chan struct{})}
+	for hash := range hashes {
+		if len(t.queues[hash]) > 0 {
+			own.behind++
+		}
+		t.queues[hash] = append(t.queues[hash], own)
+	}
+	if own.behind == 0 {
+		close(own.begun)
+	}
+	return own
+}
+
+func (t *chunkTurns) leave(own *turn, hashes chunkSet) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for hash := range hashes {
+		place := slices.Index(t.queues[hash], own)
+		queue := slices.Delete(t.queues[hash], place, place+1)
+		if len(queue) == 0 {
+			delete(t.queues, hash)
+			continue
+		}
+		t.queues[hash] = queue
+		if next := queue[0]; place == 0 {
+			if next.behind--; next.behind == 0 {
+				close(next.begun)
+			}
 		}
 	}
-	if t.ends == nil {
-		t.ends = map[string]chan struct{}{}
-	}
-	for _, key := range keys {
-		t.ends[string(key.Hash)] = ended
-	}
-	return nil
 }

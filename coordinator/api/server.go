@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvctrl/kvctrl/coordinator/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
@@ -26,7 +27,8 @@ type Server struct {
 	// largeDecodeSlots is a semaphore that limits how many large POST /events bodies are decoded concurrently.
 	largeDecodeSlots chan struct{}
 	// keyReleases orders the releases by keys on the leader.
-	keyReleases chunkTurns
+	keyReleases          chunkTurns
+	forwardedKeyReleases *semaphore.Weighted // see maxForwardedKeyReleases
 
 	// Caches of expensive responses.
 	footprintCache    footprintCache
@@ -74,6 +76,8 @@ func New(o Options) (*Server, error) {
 		lookupCounters:   newLookupCounters(),
 		eventCommits:     histogram.New(commitBuckets...),
 		largeDecodeSlots: make(chan struct{}, max(1, cores-1)), // One core stays free for heartbeats.
+
+		forwardedKeyReleases: semaphore.NewWeighted(maxForwardedKeyReleases),
 	}
 	if hasher, err := tokens.New(o.HashAlgorithm, lmcache.DefaultChunkSize); err == nil { // The options were validated.
 		o.Directory.Prefixes().SetHash(hasher.Next)

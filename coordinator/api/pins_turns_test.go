@@ -1,0 +1,160 @@
+package api
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+func TestChunkTurns_GoInOrderOfArrival(t *testing.T) {
+	type request struct {
+		hashes        []string
+		gives, begins time.Duration // It gives up after the former, and begins at the latter, or never if that is -1.
+	}
+	const s, never = time.Second, -1
+	// All requests arrive at once, in this order, and a turn lasts for 10 s.
+	for name, requests := range map[string][]request{
+		"only shared chunks wait": {
+			{[]string{"a", "a", "b"}, time.Hour, 0},
+			{[]string{"c"}, time.Hour, 0},
+			{[]string{"d", "b"}, time.Hour, 10 * s},
+		},
+		"a later request does not overtake": {
+			{[]string{"a"}, time.Hour, 0},
+			{[]string{"a", "b"}, time.Hour, 10 * s},
+			{[]string{"b"}, time.Hour, 20 * s},
+			{[]string{"b", "a"}, time.Hour, 30 * s},
+		},
+		"a request gives up": {
+			{[]string{"a"}, time.Hour, 0},
+			{[]string{"a", "b"}, s, never},
+			{[]string{"b"}, time.Hour, s},
+			{[]string{"a"}, time.Hour, 10 * s},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var turns chunkTurns
+				var all sync.WaitGroup
+				arrived := time.Now()
+				for i, r := range requests {
+					all.Go(func() {
+						ctx, cancel := context.WithTimeout(t.Context(), r.gives)
+						defer cancel()
+						began := time.Duration(never)
+						if end, err := turns.await(ctx, newChunkSet(r.hashes...)); err == nil {
+							began = time.Since(arrived)
+							time.Sleep(10 * s)
+							end()
+						}
+						if began != r.begins {
+							t.Errorf("request %d began after %v, want %v", i, began, r.begins)
+						}
+					})
+					synctest.Wait()
+				}
+				all.Wait()
+				if len(turns.queues) > 0 {
+					t.Errorf("got %d queues at the end, want none", len(turns.queues))
+				}
+			})
+		})
+	}
+}
+
+func newChunkSet(hashes ...string) chunkSet {
+	set := chunkSet{}
+	for _, hash := range hashes {
+		set[hash] = true
+	}
+	return set
+}
+
+// The release of a prompt's last chunk briefly changes the counts of the chunks before it, which others share.
+func TestKeys_ConcurrentReleasesInPartsLeaveNoPin(t *testing.T) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
+		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
+		leader, followers := c.leaderAndFollowers()
+		for _, follower := range followers {
+			c.net.Delay(leader.id, follower.id, time.Millisecond, time.Millisecond)
+		}
+		var clients sync.WaitGroup
+		for i := range uint32(4) {
+			prompt := append(sequence(8), i, i, i, i)
+			named := (&variantFleet{replicas: c}).chunksOf(prompt)
+			random := rand.New(rand.NewPCG(uint64(i), 1))
+			send := func(method, path, body string) {
+				time.Sleep(time.Duration(random.IntN(12)) * time.Millisecond)
+				if got := leader.send(t, method, path, body); got.Code != 200 {
+					t.Errorf("%s %s: got %d %s, want 200", method, body, got.Code, got.Body)
+				}
+			}
+			clients.Go(func() {
+				for range 100 {
+					send("POST", "/cache/pins", promptBody(prompt, ""))
+					for part := range slices.Chunk(named, 2) {
+						send("DELETE", "/cache/pins?must_be_pinned=true", keysBody(part, ""))
+					}
+				}
+			})
+		}
+		clients.Wait()
+		for i, hash := range (&variantFleet{replicas: c}).chunksOf(sequence(8)) {
+			if got := leader.dir.Pinned(chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(2, 0)}); got != 0 {
+				t.Errorf("got the count %d for chunk %d, want 0", got, i)
+			}
+		}
+	})
+}
+
+func TestKeys_ReleaseWaitsForTheUnnamedChunksThatItChanges(t *testing.T) {
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+		named := f.chunksOf(sequence(12))
+		mustSend(t, r, "POST", "/cache/pins", promptBody(sequence(12), ""))
+		end, err := r.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		if err != nil {
+			t.Fatal(err)
+		}
+		began := time.Now()
+		time.AfterFunc(10*time.Second, end)
+		mustSend(t, r, "DELETE", "/cache/pins?must_be_pinned=true", keysBody(named[2:], ""))
+		if took := time.Since(began); took < 10*time.Second {
+			t.Errorf("the release ended after %v, during another's turn for the first chunk", took)
+		}
+	})
+}
+
+func TestKeys_WaitingReleasesLeaveConnectionsForOtherCommands(t *testing.T) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
+		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
+		leader, followers := c.leaderAndFollowers()
+		named := (&variantFleet{replicas: c}).chunksOf(sequence(4))
+		end, err := leader.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		if err != nil {
+			t.Fatal(err)
+		}
+		var releases sync.WaitGroup
+		for range 300 {
+			releases.Go(func() {
+				if got := followers[0].send(t, "DELETE", "/cache/pins", keysBody(named, "")); got.Code != 200 {
+					t.Errorf("release: got %d %s, want 200", got.Code, got.Body)
+				}
+			})
+		}
+		time.Sleep(time.Second)
+
+		began := time.Now()
+		got := followers[0].send(t, "POST", "/cache/delete", promptBody(sequence(4), `,"instance_id":"unknown"`))
+		if took := time.Since(began); got.Code != 404 || took > time.Second {
+			t.Errorf("delete: got %d %s after %v, want the leader's 404 at once", got.Code, got.Body, took)
+		}
+		end()
+		releases.Wait()
+	})
+}
