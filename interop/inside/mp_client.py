@@ -24,6 +24,9 @@ RequestClientFactory = _find("RequestClientFactory", "multiprocess.transport.fac
 
 def connect(url: str) -> Any:
     if VERSION >= (0, 6):  # It has only gRPC.
+        # Real engines are separate processes. Ours would share one connection, even to a server that has since died.
+        client: Any = importlib.import_module("lmcache.v1.client.transport.grpc_impl.client")
+        client.GRPC_CHANNEL_OPTIONS = tuple({*client.GRPC_CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1)})
         return RequestClientFactory.create(url)
     context = zmq.Context()
     context.setsockopt(zmq.LINGER, 0)  # Closing the client discards its unsent requests.
