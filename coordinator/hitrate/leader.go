@@ -32,6 +32,8 @@ type leadership struct {
 	watcher *storeWatcher
 	targets map[string]*target
 	scrapes panics.Group
+
+	deferred []computedKeys // by the converter of the previous round
 }
 
 // Lead measures the fleet until ctx ends. It is a leader task.
@@ -74,11 +76,15 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 	next.Coverage.Off = l.opts.Scrape == nil
 	chunkSize := cmp.Or(fleet.ChunkSize, lmcache.DefaultChunkSize) // Servers before LMCache 0.5.7 do not report it.
 	c := newConverter(l.opts.Directory.Chunks(), chunkSize)
+	for _, keys := range l.deferred {
+		c.enter(next, keys)
+	}
 	registered := make(map[string]bool, len(fleet.Servers))
 	for _, server := range fleet.Servers {
 		registered[server.ID] = true
 		responseBytes += l.enter(next, l.targets[server.ID], c)
 	}
+	l.deferred = c.deferred
 	next.finishRound(length, registered)
 	l.publish(next, next.encode())
 
@@ -134,7 +140,7 @@ func awaitScrapes(ctx context.Context, scrapes []*scrape) {
 }
 
 // enter adds what is known about a server to the next ledger. It returns the size of the server's response, if any.
-func (l *leadership) enter(next *ledger, t *target, c converter) (responseBytes int) {
+func (l *leadership) enter(next *ledger, t *target, c *converter) (responseBytes int) {
 	if s := t.takeScrape(); s != nil {
 		responseBytes = s.responseBytes
 		if s.err == nil {
@@ -149,7 +155,7 @@ func (l *leadership) enter(next *ledger, t *target, c converter) (responseBytes 
 	// A server with nowhere to load from needs no counters: it has computed all that it stores.
 	if (l.opts.Scrape == nil || t.unreadable()) && !t.hasLoaded && !l.watcher.canLoad(t.id) {
 		s := l.watcher.take(t.id)
-		t.enterComputed(next, c.tokens(s.fresh, s.elsewhere))
+		t.enterComputed(next, c, s.fresh, s.elsewhere)
 	}
 	t.enterState(next)
 	return responseBytes

@@ -49,7 +49,7 @@ func TestTarget_AbsentSuccessCountersAreZeroUnlessSomethingHasSucceeded(t *testi
 				t.Fatal(err)
 			}
 			s := &scrape{reading: r, ended: time.Unix(5*i, 0), stores: &stores{wroteL2: hits > 0}}
-			server.enterReading(new(ledger).next(), s, converter{})
+			server.enterReading(new(ledger).next(), s, &converter{})
 		}
 		if server.l2Failing != wantFailing || (len(server.failing) > 0) != wantFailing {
 			t.Errorf("got failing L2 stores: %t, and %v; want %t", server.l2Failing, server.failing, wantFailing)

@@ -306,6 +306,20 @@ func TestRecomputed(t *testing.T) {
 	}
 }
 
+// Until its second rank has reported, a new model looks like one of which only the first rank stores.
+func TestComputed_RoundEndsBetweenTheRanksOfANewModel(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.start("a", withoutP2P)
+		f.settle()
+		f.reportRank("a", l1, 0, span{first: 0, count: 10})
+		time.Sleep(minRoundLength)
+		f.reportRank("a", l1, 1, span{first: 0, count: 10})
+		if got := f.settle().Total.Computed; got != 10*chunkSize {
+			t.Errorf("got %d computed chunks, want 10", got/chunkSize)
+		}
+	})
+}
+
 // The steps are those of a server that recomputes, computes and loads one prompt each. A round can end after any of
 // them, with a successful or a failed scrape.
 func TestRecomputed_DoesNotDependOnWhereRoundsEnd(t *testing.T) {

@@ -88,7 +88,7 @@ func (t *target) takeScrape() *scrape {
 }
 
 // enterReading adds a successful scrape to the ledger.
-func (t *target) enterReading(l *ledger, s *scrape, c converter) {
+func (t *target) enterReading(l *ledger, s *scrape, c *converter) {
 	r := &s.reading
 	r.followsScrape = t.scraped
 	l.record(t.id, *r)
@@ -103,22 +103,19 @@ func (t *target) enterReading(l *ledger, s *scrape, c converter) {
 	fresh, recomputed, known := t.account.computed(s.stores, r)
 	switch {
 	case known:
-		t.enterComputed(l, c.tokens(fresh, recomputed))
+		t.enterComputed(l, c, fresh, recomputed)
 	case !s.stores.canLoad && !t.hasLoaded:
-		t.enterComputed(l, c.tokens(s.stores.fresh, s.stores.elsewhere))
+		t.enterComputed(l, c, s.stores.fresh, s.stores.elsewhere)
 	}
 	t.scraped = true
 	t.took = s.ended.Sub(s.began)
 	t.failures = 0
 }
 
-// enterComputed adds computed tokens to the ledger. Those that have piled up during a long outage stay out of the
-// rates.
-func (t *target) enterComputed(l *ledger, computed byModel) {
-	recent := t.scraped || time.Since(t.countedAt) <= figures.Window
-	for model, tokens := range computed {
-		l.add(model, tokens, recent)
-	}
+// enterComputed adds computed keys to the ledger. Those that have piled up during a long outage stay out of the rates.
+func (t *target) enterComputed(l *ledger, c *converter, fresh, recomputed tally) {
+	isRecent := t.scraped || time.Since(t.countedAt) <= figures.Window
+	c.enterOrDefer(l, computedKeys{fresh: fresh, recomputed: recomputed, isRecent: isRecent})
 	t.countedAt = time.Now()
 }
 

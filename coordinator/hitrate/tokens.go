@@ -18,19 +18,53 @@ func kindOf(family *chunks.Family) engineKind {
 	return engineKind{model: family.Model, worldSize: max(family.Ranks>>24, 1)} // See chunks.KVRank.
 }
 
+// computedKeys are keys that one server has computed.
+type computedKeys struct {
+	fresh, recomputed tally
+	isRecent          bool // They count in the rates.
+}
+
 // converter turns the stored keys of one round into tokens.
 type converter struct {
+	// deferred waits for the next round, because the index lacked some of its ranks. They may only have been late.
+	deferred []computedKeys
+
 	table     *chunks.Table
 	chunkSize int64
 	ranks     map[engineKind]int // caches storedRanks
 }
 
-func newConverter(table *chunks.Table, chunkSize int64) converter {
-	return converter{table: table, chunkSize: chunkSize, ranks: map[engineKind]int{}}
+func newConverter(table *chunks.Table, chunkSize int64) *converter {
+	return &converter{table: table, chunkSize: chunkSize, ranks: map[engineKind]int{}}
+}
+
+// enterOrDefer adds computed keys to the ledger, or else to c.deferred.
+func (c *converter) enterOrDefer(l *ledger, keys computedKeys) {
+	if c.lacksRanks(keys.fresh) || c.lacksRanks(keys.recomputed) {
+		c.deferred = append(c.deferred, keys)
+	} else {
+		c.enter(l, keys)
+	}
+}
+
+// enter adds computed keys to the ledger.
+func (c *converter) enter(l *ledger, keys computedKeys) {
+	for model, tokens := range c.tokens(keys.fresh, keys.recomputed) {
+		l.add(model, tokens, keys.isRecent)
+	}
+}
+
+func (c *converter) lacksRanks(t tally) bool {
+	for kind := range t.firstGroup {
+		if c.storedRanks(kind) < int(kind.worldSize) {
+			return true
+		}
+	}
+	return false
 }
 
 // tokens returns the token counts of computed keys.
-func (c converter) tokens(fresh, recomputed tally) byModel {
+func (c *converter) tokens(fresh, recomputed tally) byModel {
 	convert := func(kind engineKind, keys float64) uint64 {
 		return uint64(math.Round(keys / float64(c.storedRanks(kind)) * float64(c.chunkSize)))
 	}
@@ -47,7 +81,7 @@ func (c converter) tokens(fresh, recomputed tally) byModel {
 
 // storedRanks returns how many ranks store a part of each chunk. That is less than the world size if ranks share their
 // KV cache, as with MLA. LMCache does not report it, so it comes from the index, as it does for lookups.
-func (c converter) storedRanks(kind engineKind) int {
+func (c *converter) storedRanks(kind engineKind) int {
 	if ranks, known := c.ranks[kind]; known {
 		return ranks
 	}
