@@ -101,6 +101,41 @@ func TestKeys_ConcurrentReleases(t *testing.T) {
 	})
 }
 
+// Prompts share their beginning, so the first pin that has a named chunk need not be the one that is meant.
+func TestKeys_WholePromptsAreReleasedInAnyOrder(t *testing.T) {
+	prompts := [][]uint32{
+		sequence(8), sequence(16), append(sequence(8), 9, 9, 9, 9), append(sequence(12), 7, 7, 7, 7, 8, 8, 8, 8),
+	}
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+		random := rand.New(rand.NewPCG(1, 1))
+		for round := range 60 {
+			var pinned [][]uint32
+			for range 2 + random.IntN(4) {
+				prompt := prompts[random.IntN(len(prompts))]
+				body := promptBody(prompt, "")
+				if round%2 == 0 || random.IntN(2) == 0 {
+					body = `{"model_name":"m","token_ids":` + tokensJSON(prompt) + `}`
+				}
+				mustSend(t, r, "POST", "/cache/pins", body)
+				pinned = append(pinned, prompt)
+			}
+			for _, i := range random.Perm(len(pinned)) {
+				got := r.send(t, "DELETE", "/cache/pins?must_be_pinned=true", keysBody(f.chunksOf(pinned[i]), ""))
+				if got.Code != 200 || strings.Contains(got.Body.String(), "warnings") {
+					t.Fatalf("round %d: got %d %s, want 200 without a warning", round, got.Code, got.Body)
+				}
+			}
+			for _, prompt := range prompts {
+				for i, hash := range f.chunksOf(prompt) {
+					if got := r.dir.Pinned(chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(2, 0)}); got != 0 {
+						t.Fatalf("round %d: got the count %d for chunk %d of %d, want 0", round, got, i, prompt)
+					}
+				}
+			}
+		}
+	})
+}
+
 // The leader's 404 for an unknown route must not reach the client, which would take it for "not pinned".
 func TestKeys_ReleaseThroughAnOlderLeader(t *testing.T) {
 	withCluster(t, replicas{unknownToPeers: "/cache/pins"}, 3, func(t *testing.T, c *replicas) {

@@ -92,6 +92,13 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 			}
 		}
 	}
+	// Pins share their beginnings, and one without a world size can be released only together with its beginning.
+	lengths := make(map[*PinObject]int, len(counted))
+	for _, o := range counted {
+		lengths[o] = releasableChunks(o, wanted, counts)
+	}
+	counted = slices.DeleteFunc(counted, func(o *PinObject) bool { return lengths[o] == 0 })
+	slices.SortStableFunc(counted, func(a, b *PinObject) int { return lengths[b] - lengths[a] })
 	for _, o := range counted {
 		if prefix, found := planPrefixRelease(o, wanted, counts); found {
 			plan.Prefixes = append(plan.Prefixes, prefix)
@@ -117,29 +124,36 @@ func (d *Directory) countedKey(key chunks.Key) (_ chunks.Key, found bool) {
 	return chunks.Key{}, false
 }
 
+// isDue reports whether a chunk has a count that the release has yet to take.
+func isDue(c scopedChunk, wanted map[scopedChunk]*wantedChunk, counts map[scopedChunk]int64) bool {
+	return wanted[c] != nil && !wanted[c].released && counts[c] > 0
+}
+
+// releasableChunks returns the length of a counted pin up to its last chunk that can be released.
+func releasableChunks(o *PinObject, wanted map[scopedChunk]*wantedChunk, counts map[scopedChunk]int64) (length int) {
+	for i := range o.numChunks() {
+		switch c := (scopedChunk{*o.Scope, string(o.hash(i))}); {
+		case isDue(c, wanted, counts):
+			length = i + 1
+		case counts[c] > 0 && o.Scope.anyWorld():
+			return length
+		}
+	}
+	return length
+}
+
 // planPrefixRelease returns the release of a counted pin's chunks up to the last wanted one, and applies it to wanted
 // and to counts, which has the sum of all counted pins for each chunk.
 func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
 	counts map[scopedChunk]int64) (release PrefixRelease, found bool) {
-	chunkAt := func(i int) scopedChunk { return scopedChunk{*o.Scope, string(o.hash(i))} }
-	isDue := func(c scopedChunk) bool { return wanted[c] != nil && !wanted[c].released && counts[c] > 0 }
-	last := o.numChunks() - 1
-	for i := 0; i <= last && o.Scope.anyWorld(); i++ {
-		if c := chunkAt(i); counts[c] > 0 && !isDue(c) {
-			last = i - 1
-		}
-	}
-	for last >= 0 && !isDue(chunkAt(last)) {
-		last--
-	}
-	if last < 0 {
+	length := releasableChunks(o, wanted, counts)
+	if length == 0 {
 		return release, false
 	}
-
-	release = PrefixRelease{Scope: *o.Scope, Width: o.Width, Hashes: o.Hashes[:(last+1)*o.Width]}
-	for i := range last + 1 {
-		switch c := chunkAt(i); {
-		case isDue(c):
+	release = PrefixRelease{Scope: *o.Scope, Width: o.Width, Hashes: o.Hashes[:length*o.Width]}
+	for i := range length {
+		switch c := (scopedChunk{*o.Scope, string(o.hash(i))}); {
+		case isDue(c, wanted, counts):
 			wanted[c].released = true
 			counts[c]--
 		case counts[c] > 0:
