@@ -99,7 +99,7 @@ func (s *Server) performKeyRelease(r *http.Request, rawKeys []byte) ([]byte, err
 		ctx, cancel := context.WithTimeout(r.Context(), commandTimeout/2)
 		defer cancel()
 		if s.forwardedKeyReleases.Acquire(ctx, 1) != nil {
-			return nil, errReleasesAhead()
+			return nil, s.errReleaseNotBegun()
 		}
 		defer s.forwardedKeyReleases.Release(1)
 	}
@@ -142,11 +142,10 @@ func (s *Server) planKeyRelease(ctx context.Context, keys []chunks.Key) (
 		held[string(key.Hash)] = true
 	}
 	for {
-		if endTurn, err = s.keyReleases.await(ctx, held); err != nil {
-			return plan, nil, errReleasesAhead()
-		}
-		if _, err := s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable}); err != nil {
-			endTurn()
+		if endTurn, err = s.awaitReleaseTurn(ctx, held); err != nil {
+			if ctx.Err() != nil {
+				err = s.errReleaseNotBegun()
+			}
 			return plan, nil, err
 		}
 		plan = s.opts.Directory.PlanChunkRelease(keys)
@@ -164,7 +163,27 @@ func (s *Server) planKeyRelease(ctx context.Context, keys []chunks.Key) (
 	}
 }
 
-func errReleasesAhead() error {
+// awaitReleaseTurn waits until a release has its turn on the leader, and sees every acknowledged pin.
+func (s *Server) awaitReleaseTurn(ctx context.Context, hashes chunkSet) (end func(), err error) {
+	if end, err = s.keyReleases.await(ctx, hashes); err != nil {
+		return nil, err
+	}
+	err = cluster.ErrNoLeader // If the leadership has moved during the wait, the request follows it.
+	if s.opts.Node.IsLeader() {
+		_, err = s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable})
+	}
+	if err != nil {
+		end()
+		return nil, err
+	}
+	return end, nil
+}
+
+// errReleaseNotBegun returns the error of a release whose wait was cut short. Unlike a 504, it allows a retry.
+func (s *Server) errReleaseNotBegun() error {
+	if s.Life.Err() != nil {
+		return rest.Problemf(rest.CodeNotReady, "nothing was released: the replica is stopping")
+	}
 	return rest.Problemf(rest.CodeBusy, "nothing was released: other releases have kept this one waiting for too long")
 }
 

@@ -9,8 +9,8 @@ import (
 // chunkSet is a set of chunk hashes.
 type chunkSet map[string]bool
 
-// chunkTurns lets requests that share a chunk take turns in the order of their arrival, while all others run at once.
-// Its zero value is ready to use.
+// chunkTurns lets requests that share a chunk take turns in the order of their arrival. A request therefore also waits
+// for an earlier one that is still waiting itself. The zero value is ready to use.
 type chunkTurns struct {
 	mu     sync.Mutex
 	queues map[string][]*turn // by hash, oldest first

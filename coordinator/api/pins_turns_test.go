@@ -4,6 +4,7 @@ import (
 	"context"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -154,6 +155,53 @@ func TestKeys_WaitingReleasesLeaveConnectionsForOtherCommands(t *testing.T) {
 		if took := time.Since(began); got.Code != 404 || took > time.Second {
 			t.Errorf("delete: got %d %s after %v, want the leader's 404 at once", got.Code, got.Body, took)
 		}
+		end()
+		releases.Wait()
+	})
+}
+
+// A release that has committed nothing must say so, because a client cannot tell from shared counts whether to retry.
+func TestKeys_InterruptedWaitSaysThatNothingWasReleased(t *testing.T) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
+		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
+		leader, followers := c.leaderAndFollowers()
+		for _, follower := range followers {
+			c.net.Delay(leader.id, follower.id, 10*time.Millisecond, 0)
+		}
+		named := (&variantFleet{replicas: c}).chunksOf(sequence(4))
+		end, err := leader.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.AfterFunc(commandTimeout-time.Millisecond, end) // The deadline passes while the release reads the pins.
+		got := leader.send(t, "DELETE", "/cache/pins", keysBody(named, ""))
+		if got.Code != 503 || !strings.Contains(got.Body.String(), "nothing was released") {
+			t.Errorf("got %d %s, want 503", got.Code, got.Body)
+		}
+	})
+}
+
+func TestKeys_WaitingReleasesEndSoonWithoutAQuorum(t *testing.T) {
+	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
+		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
+		leader, _ := c.leaderAndFollowers()
+		named := (&variantFleet{replicas: c}).chunksOf(sequence(4))
+		end, err := leader.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		if err != nil {
+			t.Fatal(err)
+		}
+		began := time.Now()
+		var releases sync.WaitGroup
+		for range 30 {
+			releases.Go(func() {
+				got := leader.send(t, "DELETE", "/cache/pins", keysBody(named, ""))
+				if took := time.Since(began); got.Code != 503 || took > 15*time.Second {
+					t.Errorf("got %d %s after %v, want 503 within 15s", got.Code, got.Body, took)
+				}
+			})
+		}
+		synctest.Wait()
+		c.isolateAll()
 		end()
 		releases.Wait()
 	})
