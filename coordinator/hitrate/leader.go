@@ -33,7 +33,7 @@ type leadership struct {
 	targets map[string]*target
 	scrapes panics.Group
 
-	deferred []computedKeys // by the converter of the previous round
+	converter converter // of the previous round
 }
 
 // Lead measures the fleet until ctx ends. It is a leader task.
@@ -75,8 +75,8 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 	next.Term = l.term
 	next.Coverage.Off = l.opts.Scrape == nil
 	chunkSize := cmp.Or(fleet.ChunkSize, lmcache.DefaultChunkSize) // Servers before LMCache 0.5.7 do not report it.
-	c := newConverter(l.opts.Directory.Chunks(), chunkSize)
-	for _, keys := range l.deferred {
+	c := l.converter.next(l.opts.Directory.Chunks(), chunkSize)
+	for _, keys := range l.converter.deferred {
 		c.enter(next, keys)
 	}
 	registered := make(map[string]bool, len(fleet.Servers))
@@ -84,7 +84,7 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 		registered[server.ID] = true
 		responseBytes += l.enter(next, l.targets[server.ID], c)
 	}
-	l.deferred = c.deferred
+	l.converter = *c
 	next.finishRound(length, registered)
 	l.publish(next, next.encode())
 

@@ -320,6 +320,24 @@ func TestComputed_RoundEndsBetweenTheRanksOfANewModel(t *testing.T) {
 	})
 }
 
+func TestComputed_ModelWithSharedRanksWaitsOnlyOnce(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.start("a", withoutP2P)
+		f.settle()
+		f.reportRank("a", l1, 0, span{first: 0, count: 10})
+		time.Sleep(minRoundLength)
+		f.directory.Deregister("a", 0, 0) // The next round finds no chunk of the model.
+		f.start("b", withoutP2P)
+		f.settle()
+		f.reportRank("b", l1, 0, span{first: 10, count: 20})
+		time.Sleep(minRoundLength)
+		f.elect(1)
+		if got := f.settle().Total.Computed; got != 30*chunkSize {
+			t.Errorf("got %d computed chunks, want 30", got/chunkSize)
+		}
+	})
+}
+
 // The steps are those of a server that recomputes, computes and loads one prompt each. A round can end after any of
 // them, with a successful or a failed scrape.
 func TestRecomputed_DoesNotDependOnWhereRoundsEnd(t *testing.T) {

@@ -1,6 +1,8 @@
 package hitrate
 
 import (
+	"cmp"
+	"maps"
 	"math"
 	"math/bits"
 
@@ -24,23 +26,32 @@ type computedKeys struct {
 	isRecent          bool // They count in the rates.
 }
 
+// maxKnownKinds limits the kinds of engines whose ranks a leader remembers.
+const maxKnownKinds = 10 * maxModels
+
 // converter turns the stored keys of one round into tokens.
 type converter struct {
-	// deferred waits for the next round, because the index lacked some of its ranks. They may only have been late.
-	deferred []computedKeys
-
 	table     *chunks.Table
 	chunkSize int64
 	ranks     map[engineKind]int // caches storedRanks
+	known     map[engineKind]int // the ranks of earlier rounds
+	// deferred waits for the next round, because the index newly lacks some of its ranks. They may only be late.
+	deferred []computedKeys
 }
 
-func newConverter(table *chunks.Table, chunkSize int64) *converter {
-	return &converter{table: table, chunkSize: chunkSize, ranks: map[engineKind]int{}}
+// next returns the converter of the following round.
+func (c *converter) next(table *chunks.Table, chunkSize int64) *converter {
+	known := c.known
+	if known == nil || len(known) > maxKnownKinds {
+		known = map[engineKind]int{}
+	}
+	maps.Copy(known, c.ranks)
+	return &converter{table: table, chunkSize: chunkSize, ranks: map[engineKind]int{}, known: known}
 }
 
 // enterOrDefer adds computed keys to the ledger, or else to c.deferred.
 func (c *converter) enterOrDefer(l *ledger, keys computedKeys) {
-	if c.lacksRanks(keys.fresh) || c.lacksRanks(keys.recomputed) {
+	if c.newlyLacksRanks(keys.fresh) || c.newlyLacksRanks(keys.recomputed) {
 		c.deferred = append(c.deferred, keys)
 	} else {
 		c.enter(l, keys)
@@ -54,9 +65,9 @@ func (c *converter) enter(l *ledger, keys computedKeys) {
 	}
 }
 
-func (c *converter) lacksRanks(t tally) bool {
+func (c *converter) newlyLacksRanks(t tally) bool {
 	for kind := range t.firstGroup {
-		if c.storedRanks(kind) < int(kind.worldSize) {
+		if ranks := c.storedRanks(kind); ranks < int(kind.worldSize) && ranks != c.known[kind] {
 			return true
 		}
 	}
@@ -96,7 +107,7 @@ func (c *converter) storedRanks(kind engineKind) int {
 		ranks = max(ranks, inLayout)
 	}
 	if ranks == 0 { // All chunks have been evicted since.
-		ranks = int(kind.worldSize)
+		ranks = cmp.Or(c.known[kind], int(kind.worldSize))
 	}
 	c.ranks[kind] = ranks
 	return ranks
