@@ -136,6 +136,20 @@ func TestKeys_WholePromptsAreReleasedInAnyOrder(t *testing.T) {
 	})
 }
 
+func TestKeys_ReleaseThePinThatTheyNameInFull(t *testing.T) {
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+		chat := `{"model_name":"m","token_ids":` + tokensJSON(sequence(16)) + `}`
+		named := f.chunksOf(sequence(8))
+		mustSend(t, r, "POST", "/cache/pins", chat)
+		mustSend(t, r, "POST", "/cache/pins", promptBody(sequence(8), ""))
+		mustSend(t, r, "DELETE", "/cache/pins", keysBody(named, ""))
+		mustSend(t, r, "DELETE", "/cache/pins", chat)
+		if got := r.dir.Pinned(chunks.Key{Hash: named[0], Model: "m", Rank: chunks.KVRank(2, 0)}); got != 0 {
+			t.Errorf("got the count %d for the first chunk, want 0", got)
+		}
+	})
+}
+
 // The leader's 404 for an unknown route must not reach the client, which would take it for "not pinned".
 func TestKeys_ReleaseThroughAnOlderLeader(t *testing.T) {
 	withCluster(t, replicas{unknownToPeers: "/cache/pins"}, 3, func(t *testing.T, c *replicas) {

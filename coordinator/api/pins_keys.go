@@ -72,8 +72,8 @@ func (s *Server) releaseKeys(w http.ResponseWriter, r *http.Request, named named
 	if err := json.Unmarshal(body, &release); err != nil {
 		return err
 	}
-	const limits = "keys release neither leases nor pins with an ID, and a pin without world_size only from its " +
-		"first chunk on"
+	const limits = "keys release neither leases nor pins with an ID, and a pin without world_size only if they " +
+		"also take its counts for all earlier chunks"
 	switch {
 	case mustBePinned && !release.Released && release.Stays:
 		return rest.Problemf(codeNotPinned, "nothing was released: %s", limits)

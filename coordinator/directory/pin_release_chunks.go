@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -93,12 +94,15 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 		}
 	}
 	// Pins share their beginnings, and one without a world size can be released only together with its beginning.
+	// The longest match therefore goes first, and among equal ones, the pin that the keys name in full.
 	lengths := make(map[*PinObject]int, len(counted))
 	for _, o := range counted {
 		lengths[o] = releasableChunks(o, wanted, counts)
 	}
 	counted = slices.DeleteFunc(counted, func(o *PinObject) bool { return lengths[o] == 0 })
-	slices.SortStableFunc(counted, func(a, b *PinObject) int { return lengths[b] - lengths[a] })
+	slices.SortStableFunc(counted, func(a, b *PinObject) int {
+		return cmp.Or(lengths[b]-lengths[a], a.numChunks()-b.numChunks())
+	})
 	for _, o := range counted {
 		if prefix, found := planPrefixRelease(o, wanted, counts); found {
 			plan.Prefixes = append(plan.Prefixes, prefix)
