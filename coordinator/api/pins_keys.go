@@ -168,11 +168,11 @@ func (s *Server) awaitReleaseTurn(ctx context.Context, hashes chunkSet) (end fun
 	if end, err = s.keyReleases.await(ctx, hashes); err != nil {
 		return nil, err
 	}
-	err = cluster.ErrNoLeader // If the leadership has moved during the wait, the request follows it.
-	if s.opts.Node.IsLeader() {
-		_, err = s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable})
+	if !s.opts.Node.IsLeader() {
+		end()
+		return nil, cluster.ErrNoLeader // The request is then retried on the new leader.
 	}
-	if err != nil {
+	if _, err := s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable}); err != nil {
 		end()
 		return nil, err
 	}

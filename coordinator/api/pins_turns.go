@@ -64,8 +64,10 @@ func (t *chunkTurns) leave(own *turn, hashes chunkSet) {
 			continue
 		}
 		t.queues[hash] = queue
-		if next := queue[0]; place == 0 {
-			if next.behind--; next.behind == 0 {
+		if place == 0 {
+			next := queue[0]
+			next.behind--
+			if next.behind == 0 {
 				close(next.begun)
 			}
 		}

@@ -160,7 +160,7 @@ func TestKeys_WaitingReleasesLeaveConnectionsForOtherCommands(t *testing.T) {
 	})
 }
 
-// A release that has committed nothing must say so, because a client cannot tell from shared counts whether to retry.
+// Counts are shared, so only the error can tell a client that a retry is safe.
 func TestKeys_InterruptedWaitSaysThatNothingWasReleased(t *testing.T) {
 	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
 		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
