@@ -62,11 +62,11 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 	if w.Unverified {
 		return CodeNotReached, ""
 	}
-	place := e.queues.join(nil, queueName{WorkerRef: w.WorkerRef})
-	defer e.queues.leave(place)
-	if !place.isFirst() {
+	place := e.queues.Join(queued{}, queueName{WorkerRef: w.WorkerRef})
+	defer e.queues.Leave(place)
+	if !isClosed(place.Turn()) {
 		select {
-		case <-place.first:
+		case <-place.Turn():
 		case <-ctx.Done():
 			return CodeNotSent, ""
 		}

@@ -271,3 +271,12 @@ func (p *prober) endRequest(w process, hasResponded bool) {
 		p.endLocked(open, func() error { return nil })
 	}
 }
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}

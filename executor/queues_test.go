@@ -3,7 +3,6 @@ package executor
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -45,46 +44,6 @@ func TestDo_RestartedWorkerHasANewQueue(t *testing.T) {
 			})
 		}
 	}
-}
-
-// Commands acquire workers in arrival order, even if the earlier one is waiting for another worker. A command that
-// times out does not block the queue.
-func TestQueues_FIFO(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var s workerQueues
-		a, b := queueName{WorkerRef: workerRef("i", 0)}, queueName{WorkerRef: workerRef("i", 1)}
-		var running sync.WaitGroup
-		order := make(chan string, 4)
-		start := func(name string, timeout time.Duration, workers ...queueName) {
-			running.Go(func() {
-				place := s.join(nil, workers...)
-				defer s.leave(place)
-				select {
-				case <-place.first:
-				case <-time.After(timeout):
-				}
-				order <- fmt.Sprint(name, " ", place.isFirst())
-				time.Sleep(time.Minute)
-			})
-			synctest.Wait()
-		}
-		start("hung", time.Hour, b)
-		start("both", time.Hour, a, b)
-		start("timed-out", time.Second, b)
-		start("last", time.Hour, a)
-		running.Wait()
-		close(order)
-		var got []string
-		for name := range order {
-			got = append(got, name)
-		}
-		if want := []string{"hung true", "timed-out false", "both true", "last true"}; !slices.Equal(got, want) {
-			t.Errorf("got order %q, want %q", got, want)
-		}
-		if len(s.byName) != 0 {
-			t.Errorf("got queues %v, want none", s.byName)
-		}
-	})
 }
 
 // A worker has at most one request in flight.

@@ -79,7 +79,7 @@ func TestMove_OvertakesClearOfDestination(t *testing.T) {
 	withFleet(t, "keeps the source's copy", func(t *testing.T, f *fleet) {
 		f.store("plugin-a", cpu, key1, key2)
 		queues, clear := &f.exec.queues, clearOf("plugin-b")
-		defer queues.leave(queues.join(&clear, queueName{WorkerRef: workerRef("plugin-b", 0)}))
+		defer queues.Leave(queues.Join(queued{command: &clear}, queueName{WorkerRef: workerRef("plugin-b", 0)}))
 		ev := f.wantDone(moveOf("plugin-a", "plugin-b", twoChunks), twoChunks)
 		wantWarnings(t, ev, "about to be cleared")
 		if ev.Remaining != 2 {

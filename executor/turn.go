@@ -19,12 +19,12 @@ func (op *operation) Enqueue() (dequeue func()) {
 	for _, w := range refsOf(op.tasks) {
 		names = append(names, queueName{WorkerRef: w})
 	}
-	op.place = op.executor.queues.join(op.command, names...)
+	op.place = op.executor.queues.Join(queued{op.command, time.Now()}, names...)
 	op.sendBy = time.Now().Add(op.command.Deadline + commitAllowance)
 	return op.dequeue
 }
 
-func (op *operation) dequeue() { op.executor.queues.leave(op.place) }
+func (op *operation) dequeue() { op.executor.queues.Leave(op.place) }
 
 // leaveQueuesEarly lets the next command run before this one has ended. It first commits the changes to marks, which
 // that command must see. If that fails, the command keeps its place.
@@ -88,14 +88,14 @@ func (op *operation) awaitWorkers(ctx context.Context) error {
 
 // awaitQueues waits until the command is first in its queues.
 func (op *operation) awaitQueues(ctx context.Context) error {
-	for !op.place.isFirst() {
+	for !isClosed(op.place.Turn()) {
 		var again <-chan time.Time
 		if op.command.hasPartner() {
 			op.dest.watch()
 			again = time.After(watchInterval)
 		}
 		select {
-		case <-op.place.first:
+		case <-op.place.Turn():
 		case <-again:
 		case <-ctx.Done():
 			return op.errBusy()

@@ -137,12 +137,12 @@ func (s *Server) keyReleaseMutation(opts replica.RequestOptions, body rest.Value
 // can include unnamed chunks, which precede a named one in a pinned prompt. Only a plan shows them.
 func (s *Server) planKeyRelease(ctx context.Context, keys []chunks.Key) (
 	plan directory.ChunkRelease, endTurn func(), err error) {
-	held := chunkSet{}
+	held := map[string]bool{}
 	for _, key := range keys {
 		held[string(key.Hash)] = true
 	}
 	for {
-		if endTurn, err = s.awaitReleaseTurn(ctx, held); err != nil {
+		if endTurn, err = s.awaitReleaseTurn(ctx, slices.Collect(maps.Keys(held))); err != nil {
 			if ctx.Err() != nil {
 				err = s.errReleaseNotBegun()
 			}
@@ -164,8 +164,8 @@ func (s *Server) planKeyRelease(ctx context.Context, keys []chunks.Key) (
 }
 
 // awaitReleaseTurn waits until a release has its turn on the leader, and sees every acknowledged pin.
-func (s *Server) awaitReleaseTurn(ctx context.Context, hashes chunkSet) (end func(), err error) {
-	if end, err = s.keyReleases.await(ctx, hashes); err != nil {
+func (s *Server) awaitReleaseTurn(ctx context.Context, hashes []string) (end func(), err error) {
+	if end, err = s.keyReleases.Await(ctx, struct{}{}, hashes...); err != nil {
 		return nil, err
 	}
 	if !s.opts.Node.IsLeader() {

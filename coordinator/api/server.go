@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/syncutil/turns"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
@@ -26,8 +27,8 @@ type Server struct {
 	prompts *prompts.Finder
 	// largeDecodeSlots is a semaphore that limits how many large POST /events bodies are decoded concurrently.
 	largeDecodeSlots chan struct{}
-	// keyReleases orders the releases by keys on the leader.
-	keyReleases          chunkTurns
+	// keyReleases orders the releases by keys on the leader, with a queue for each chunk hash.
+	keyReleases          turns.Queues[string, struct{}]
 	forwardedKeyReleases *semaphore.Weighted // see maxForwardedKeyReleases
 
 	// Caches of expensive responses.

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"context"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -12,70 +11,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
-
-func TestChunkTurns_GoInOrderOfArrival(t *testing.T) {
-	type request struct {
-		hashes        []string
-		gives, begins time.Duration // It gives up after the former, and begins at the latter, or never if that is -1.
-	}
-	const s, never = time.Second, -1
-	// All requests arrive at once, in this order, and a turn lasts for 10 s.
-	for name, requests := range map[string][]request{
-		"only shared chunks wait": {
-			{[]string{"a", "a", "b"}, time.Hour, 0},
-			{[]string{"c"}, time.Hour, 0},
-			{[]string{"d", "b"}, time.Hour, 10 * s},
-		},
-		"a later request does not overtake": {
-			{[]string{"a"}, time.Hour, 0},
-			{[]string{"a", "b"}, time.Hour, 10 * s},
-			{[]string{"b"}, time.Hour, 20 * s},
-			{[]string{"b", "a"}, time.Hour, 30 * s},
-		},
-		"a request gives up": {
-			{[]string{"a"}, time.Hour, 0},
-			{[]string{"a", "b"}, s, never},
-			{[]string{"b"}, time.Hour, s},
-			{[]string{"a"}, time.Hour, 10 * s},
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				var turns chunkTurns
-				var all sync.WaitGroup
-				arrived := time.Now()
-				for i, r := range requests {
-					all.Go(func() {
-						ctx, cancel := context.WithTimeout(t.Context(), r.gives)
-						defer cancel()
-						began := time.Duration(never)
-						if end, err := turns.await(ctx, newChunkSet(r.hashes...)); err == nil {
-							began = time.Since(arrived)
-							time.Sleep(10 * s)
-							end()
-						}
-						if began != r.begins {
-							t.Errorf("request %d began after %v, want %v", i, began, r.begins)
-						}
-					})
-					synctest.Wait()
-				}
-				all.Wait()
-				if len(turns.queues) > 0 {
-					t.Errorf("got %d queues at the end, want none", len(turns.queues))
-				}
-			})
-		})
-	}
-}
-
-func newChunkSet(hashes ...string) chunkSet {
-	set := chunkSet{}
-	for _, hash := range hashes {
-		set[hash] = true
-	}
-	return set
-}
 
 // The release of a prompt's last chunk briefly changes the counts of the chunks before it, which others share.
 func TestKeys_ConcurrentReleasesInPartsLeaveNoPin(t *testing.T) {
@@ -118,7 +53,7 @@ func TestKeys_ReleaseWaitsForTheUnnamedChunksThatItChanges(t *testing.T) {
 	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 		named := f.chunksOf(sequence(12))
 		mustSend(t, r, "POST", "/cache/pins", promptBody(sequence(12), ""))
-		end, err := r.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		end, err := r.api.keyReleases.Await(t.Context(), struct{}{}, string(named[0]))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -136,7 +71,7 @@ func TestKeys_WaitingReleasesLeaveConnectionsForOtherCommands(t *testing.T) {
 		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
 		leader, followers := c.leaderAndFollowers()
 		named := (&variantFleet{replicas: c}).chunksOf(sequence(4))
-		end, err := leader.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		end, err := leader.api.keyReleases.Await(t.Context(), struct{}{}, string(named[0]))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -169,7 +104,7 @@ func TestKeys_InterruptedWaitSaysThatNothingWasReleased(t *testing.T) {
 			c.net.Delay(leader.id, follower.id, 10*time.Millisecond, 0)
 		}
 		named := (&variantFleet{replicas: c}).chunksOf(sequence(4))
-		end, err := leader.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		end, err := leader.api.keyReleases.Await(t.Context(), struct{}{}, string(named[0]))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -186,7 +121,7 @@ func TestKeys_WaitingReleasesEndSoonWithoutAQuorum(t *testing.T) {
 		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
 		leader, _ := c.leaderAndFollowers()
 		named := (&variantFleet{replicas: c}).chunksOf(sequence(4))
-		end, err := leader.api.keyReleases.await(t.Context(), newChunkSet(string(named[0])))
+		end, err := leader.api.keyReleases.Await(t.Context(), struct{}{}, string(named[0]))
 		if err != nil {
 			t.Fatal(err)
 		}
