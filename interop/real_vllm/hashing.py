@@ -49,10 +49,19 @@ def run(launcher: Launcher) -> None:
 
     baseline = statistics.median(seconds["no shared store"])
     added = {name: statistics.median(times) / baseline - 1 for name, times in seconds.items()}
+    print(f"  One core computes SHA-256 at {_sha256_bytes_per_second() / 1e9:.1f} GB/s.")
     print(f"  starts with {SHARDS * SHARD_BYTES / 1e9:g} GB of files in the page cache, on {len(os.sched_getaffinity(0))} cores:")
     for name, times in seconds.items():
         print(f"    {name}: {', '.join(f'{each:.1f} s' for each in times)} (median {added[name]:+.1%})", flush=True)
     expect(f"whether hashing adds at most {MAX_ADDED_SHARE:.0%}", max(added.values()) <= MAX_ADDED_SHARE, True)
+
+
+def _sha256_bytes_per_second() -> float:
+    """A processor with SHA extensions is several times faster than one without."""
+    data = os.urandom(1 << 28)
+    start = time.thread_time()
+    hashlib.sha256(data)
+    return len(data) / (time.thread_time() - start)
 
 
 def _write_shard(path: Path, number: int) -> str:
