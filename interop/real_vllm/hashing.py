@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import statistics
+import tempfile
 import time
 from pathlib import Path
 
@@ -23,9 +24,17 @@ MAX_ADDED_SHARE = 0.1
 
 
 def run(launcher: Launcher) -> None:
-    """vLLM skips the tensors that make up the checkpoint's size, so a real model would take longer to load, and hide more of the hashing."""
+    """vLLM skips the tensors that make up the checkpoint's size, so a real model would take longer to load, and hide more of the hashing.
+
+    It would also have brought its files into the page cache. The kernel may drop files that nobody reads, so these are in a tmpfs.
+    """
     launcher.installation = dataclasses.replace(launcher.installation, user_supplied=True)  # A forked engine would skip its imports.
-    home = Path(launcher.run_dir)
+    with tempfile.TemporaryDirectory(prefix="kvctrl-checkpoint-", dir="/dev/shm") as home:
+        _compare_starts(launcher, *_write_checkpoint(launcher, Path(home)))
+
+
+def _write_checkpoint(launcher: Launcher, home: Path) -> tuple[Path, Path]:
+    """Returns a plain directory and a snapshot in the Hub's layout, which share their files."""
     snapshot = Path(copy_model(launcher.installation.truncated_model, home / "models--test--large/snapshots/main", {}))
     directory = Path(copy_model(launcher.installation.truncated_model, home / "large", {}))
     (blobs := snapshot.parents[1] / "blobs").mkdir()
@@ -34,9 +43,12 @@ def run(launcher: Launcher) -> None:
         blob = blobs / _write_shard(shard, number)
         blob.hardlink_to(shard)
         (snapshot / shard.name).symlink_to(blob)
+    return directory, snapshot
 
+
+def _compare_starts(launcher: Launcher, directory: Path, snapshot: Path) -> None:
     fixture = InProcessFixture(launcher, Model(str(directory)), has_engines=False)
-    store = f"remote_url: fs://localhost:0{home}/store\n"
+    store = f"remote_url: fs://localhost:0{launcher.run_dir}/store\n"
     setups = {"no shared store": (directory, ""), "a directory": (directory, store), "the Hub's cache": (snapshot, store)}
     seconds: dict[str, list[float]] = {name: [] for name in setups}
     fixture.stop_engine(fixture.add_engine("vllm-warm-up"))
@@ -50,7 +62,7 @@ def run(launcher: Launcher) -> None:
     baseline = statistics.median(seconds["no shared store"])
     added = {name: statistics.median(times) / baseline - 1 for name, times in seconds.items()}
     print(f"  One core computes SHA-256 at {_sha256_bytes_per_second() / 1e9:.1f} GB/s.")
-    print(f"  starts with {SHARDS * SHARD_BYTES / 1e9:g} GB of files in the page cache, on {len(os.sched_getaffinity(0))} cores:")
+    print(f"  starts with {SHARDS * SHARD_BYTES / 1e9:g} GB of files in memory, on {len(os.sched_getaffinity(0))} cores:")
     for name, times in seconds.items():
         print(f"    {name}: {', '.join(f'{each:.1f} s' for each in times)} (median {added[name]:+.1%})", flush=True)
     expect(f"whether hashing adds at most {MAX_ADDED_SHARE:.0%}", max(added.values()) <= MAX_ADDED_SHARE, True)
