@@ -325,15 +325,55 @@ func TestComputed_ModelWithSharedRanksWaitsOnlyOnce(t *testing.T) {
 		f.start("a", withoutP2P)
 		f.settle()
 		f.reportRank("a", l1, 0, span{first: 0, count: 10})
-		time.Sleep(minRoundLength)
-		f.directory.Deregister("a", 0, 0) // The next round finds no chunk of the model.
-		f.start("b", withoutP2P)
 		f.settle()
-		f.reportRank("b", l1, 0, span{first: 10, count: 20})
+		f.reportRank("a", l1, 0, span{first: 10, count: 20})
 		time.Sleep(minRoundLength)
 		f.elect(1)
 		if got := f.settle().Total.Computed; got != 30*chunkSize {
 			t.Errorf("got %d computed chunks, want 30", got/chunkSize)
+		}
+	})
+}
+
+// The next round finds no chunk of the model, so it cannot confirm that only one rank stores them.
+func TestComputed_UnconfirmedRanksApplyOnlyToTheirOwnKeys(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		deletes := func(b *directory.Batch) { b.Type = directory.Delete }
+		f.start("a", withoutP2P)
+		time.Sleep(minRoundLength / 3) // so that no step coincides with a round
+		f.settle()
+		f.reportRank("a", l1, 0, span{first: 0, count: 10})
+		time.Sleep(minRoundLength)
+		f.reportRank("a", l1, 0, span{first: 0, count: 10}, deletes)
+		if got := f.settle().Total.Computed; got != 10*chunkSize {
+			t.Errorf("got %d computed chunks from one rank, want 10", got/chunkSize)
+		}
+
+		for rank := range 2 {
+			f.reportRank("a", l1, rank, span{first: 10, count: 20})
+			f.reportRank("a", l1, rank, span{first: 10, count: 20}, deletes)
+		}
+		if got := f.settle().Total.Computed; got != 30*chunkSize {
+			t.Errorf("got %d computed chunks after both ranks have stored some, want 30", got/chunkSize)
+		}
+	})
+}
+
+func TestComputed_RoundEndsBetweenTheRanksOfAClear(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		deletes := func(b *directory.Batch) { b.Type = directory.Delete }
+		f.start("a", withoutP2P)
+		time.Sleep(minRoundLength / 3)
+		for _, stored := range []span{{first: 0, count: 10}, {first: 10, count: 10}} {
+			f.settle()
+			f.reportRank("a", l1, 0, stored)
+			f.reportRank("a", l1, 1, stored)
+		}
+		f.reportRank("a", l1, 1, span{first: 0, count: 20}, deletes)
+		time.Sleep(minRoundLength)
+		f.reportRank("a", l1, 0, span{first: 0, count: 20}, deletes)
+		if got := f.settle().Total.Computed; got != 20*chunkSize {
+			t.Errorf("got %d computed chunks, want 20", got/chunkSize)
 		}
 	})
 }

@@ -2,7 +2,6 @@ package hitrate
 
 import (
 	"cmp"
-	"maps"
 	"math"
 	"math/bits"
 
@@ -24,6 +23,7 @@ func kindOf(family *chunks.Family) engineKind {
 type computedKeys struct {
 	fresh, recomputed tally
 	isRecent          bool // They count in the rates.
+	wasDeferred       bool
 }
 
 // maxKnownKinds limits the kinds of engines whose ranks a leader remembers.
@@ -33,8 +33,9 @@ const maxKnownKinds = 10 * maxModels
 type converter struct {
 	table     *chunks.Table
 	chunkSize int64
-	ranks     map[engineKind]int // caches storedRanks
-	known     map[engineKind]int // the ranks of earlier rounds
+	ranks     map[engineKind]int // caches indexedRanks
+	previous  map[engineKind]int // the ranks of the previous round
+	known     map[engineKind]int // the last ranks that were complete, or the same in two rounds in a row
 	// deferred waits for the next round, because the index newly lacks some of its ranks. They may only be late.
 	deferred []computedKeys
 }
@@ -45,13 +46,13 @@ func (c *converter) next(table *chunks.Table, chunkSize int64) *converter {
 	if known == nil || len(known) > maxKnownKinds {
 		known = map[engineKind]int{}
 	}
-	maps.Copy(known, c.ranks)
-	return &converter{table: table, chunkSize: chunkSize, ranks: map[engineKind]int{}, known: known}
+	return &converter{table: table, chunkSize: chunkSize, ranks: map[engineKind]int{}, previous: c.ranks, known: known}
 }
 
 // enterOrDefer adds computed keys to the ledger, or else to c.deferred.
 func (c *converter) enterOrDefer(l *ledger, keys computedKeys) {
 	if c.newlyLacksRanks(keys.fresh) || c.newlyLacksRanks(keys.recomputed) {
+		keys.wasDeferred = true
 		c.deferred = append(c.deferred, keys)
 	} else {
 		c.enter(l, keys)
@@ -60,14 +61,14 @@ func (c *converter) enterOrDefer(l *ledger, keys computedKeys) {
 
 // enter adds computed keys to the ledger.
 func (c *converter) enter(l *ledger, keys computedKeys) {
-	for model, tokens := range c.tokens(keys.fresh, keys.recomputed) {
+	for model, tokens := range c.tokens(keys) {
 		l.add(model, tokens, keys.isRecent)
 	}
 }
 
 func (c *converter) newlyLacksRanks(t tally) bool {
 	for kind := range t.firstGroup {
-		if ranks := c.storedRanks(kind); ranks < int(kind.worldSize) && ranks != c.known[kind] {
+		if ranks := c.indexedRanks(kind); ranks > 0 && ranks != c.known[kind] {
 			return true
 		}
 	}
@@ -75,24 +76,28 @@ func (c *converter) newlyLacksRanks(t tally) bool {
 }
 
 // tokens returns the token counts of computed keys.
-func (c *converter) tokens(fresh, recomputed tally) byModel {
+func (c *converter) tokens(computed computedKeys) byModel {
 	convert := func(kind engineKind, keys float64) uint64 {
-		return uint64(math.Round(keys / float64(c.storedRanks(kind)) * float64(c.chunkSize)))
+		ranks := cmp.Or(c.indexedRanks(kind), c.known[kind]) // All chunks may have been evicted since.
+		if computed.wasDeferred {
+			ranks = cmp.Or(ranks, c.previous[kind])
+		}
+		return uint64(math.Round(keys / float64(cmp.Or(ranks, int(kind.worldSize))) * float64(c.chunkSize)))
 	}
 	counts := byModel{}
-	for kind, keys := range fresh.firstGroup {
+	for kind, keys := range computed.fresh.firstGroup {
 		counts.add(modelLabel(kind.model), figures.Tokens{Computed: convert(kind, keys)})
 	}
-	for kind, keys := range recomputed.firstGroup {
+	for kind, keys := range computed.recomputed.firstGroup {
 		tokens := convert(kind, keys)
 		counts.add(modelLabel(kind.model), figures.Tokens{Computed: tokens, Recomputed: tokens})
 	}
 	return counts
 }
 
-// storedRanks returns how many ranks store a part of each chunk. That is less than the world size if ranks share their
-// KV cache, as with MLA. LMCache does not report it, so it comes from the index, as it does for lookups.
-func (c *converter) storedRanks(kind engineKind) int {
+// indexedRanks returns how many ranks store a part of each chunk, or 0 if the index has none. That is less than the
+// world size if ranks share their KV cache, as with MLA. LMCache does not report it, so lookups use the index too.
+func (c *converter) indexedRanks(kind engineKind) int {
 	if ranks, known := c.ranks[kind]; known {
 		return ranks
 	}
@@ -106,8 +111,8 @@ func (c *converter) storedRanks(kind engineKind) int {
 		}
 		ranks = max(ranks, inLayout)
 	}
-	if ranks == 0 { // All chunks have been evicted since.
-		ranks = cmp.Or(c.known[kind], int(kind.worldSize))
+	if ranks >= int(kind.worldSize) || ranks > 0 && ranks == c.previous[kind] {
+		c.known[kind] = ranks
 	}
 	c.ranks[kind] = ranks
 	return ranks
