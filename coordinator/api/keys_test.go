@@ -136,18 +136,49 @@ func TestKeys_WholePromptsAreReleasedInAnyOrder(t *testing.T) {
 	})
 }
 
-func TestKeys_ReleaseThePinThatTheyNameInFull(t *testing.T) {
-	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
-		chat := `{"model_name":"m","token_ids":` + tokensJSON(sequence(16)) + `}`
-		named := f.chunksOf(sequence(8))
-		mustSend(t, r, "POST", "/cache/pins", chat)
-		mustSend(t, r, "POST", "/cache/pins", promptBody(sequence(8), ""))
-		mustSend(t, r, "DELETE", "/cache/pins", keysBody(named, ""))
-		mustSend(t, r, "DELETE", "/cache/pins", chat)
-		if got := r.dir.Pinned(chunks.Key{Hash: named[0], Model: "m", Rank: chunks.KVRank(2, 0)}); got != 0 {
-			t.Errorf("got the count %d for the first chunk, want 0", got)
+// The keys have the world size 2. The other pin must stay whole, whichever of the two is older.
+func TestKeys_ReleaseThePinThatFitsBest(t *testing.T) {
+	type pin struct{ chunks, worldSize int }
+	for name, c := range map[string]struct {
+		released, other pin
+		keysPerRequest  int
+	}{
+		"a system prompt":                      {pin{2, 2}, pin{4, 2}, 2},
+		"a chat":                               {pin{4, 2}, pin{2, 2}, 4},
+		"a system prompt under a wider chat":   {pin{2, 2}, pin{4, 0}, 2},
+		"a wider system prompt":                {pin{2, 0}, pin{4, 2}, 2},
+		"a wider chat":                         {pin{4, 0}, pin{2, 2}, 4},
+		"a prompt with a wider pin too":        {pin{2, 2}, pin{2, 0}, 2},
+		"a chat over a wider pin, in portions": {pin{4, 2}, pin{2, 0}, 1},
+	} {
+		for order, pins := range map[string][]pin{"older": {c.released, c.other}, "newer": {c.other, c.released}} {
+			t.Run(name+"/"+order, func(t *testing.T) {
+				withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+					body := func(p pin) string {
+						if p.worldSize == 0 {
+							return `{"model_name":"m","token_ids":` + tokensJSON(sequence(4*p.chunks)) + `}`
+						}
+						return promptBody(sequence(4*p.chunks), "")
+					}
+					for _, p := range pins {
+						mustSend(t, r, "POST", "/cache/pins", body(p))
+					}
+					for part := range slices.Chunk(f.chunksOf(sequence(4*c.released.chunks)), c.keysPerRequest) {
+						mustSend(t, r, "DELETE", "/cache/pins", keysBody(part, ""))
+					}
+					_, left := r.dir.PinObjects("", "", 0, 10)
+					if len(left) != 1 || int(left[0].Chunks) != c.other.chunks ||
+						(left[0].Scope.World == 2) != (c.other.worldSize == 2) {
+						t.Fatalf("got the pins %+v, want only %+v", left, c.other)
+					}
+					mustSend(t, r, "DELETE", "/cache/pins?must_be_pinned=true", body(c.other))
+					if _, left = r.dir.PinObjects("", "", 0, 10); len(left) > 0 {
+						t.Errorf("got the pins %+v at the end, want none", left)
+					}
+				})
+			})
 		}
-	})
+	}
 }
 
 // The leader's 404 for an unknown route must not reach the client, which would take it for "not pinned".

@@ -215,25 +215,44 @@ func (s *Server) releasePrefix(commit commitFunc, prefix directory.PrefixRelease
 	if err := changeCounts(commit, prefix.Kept, +1); err != nil {
 		return err
 	}
-	uploads, payload := mpfsm.SplitPinPayload(prefix.Hashes, s.deadlineBase())
-	release := mpfsm.EncodeRelease(directory.ReleaseRequest{
-		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseKeys, Level5: true,
-		Tenant: &prefix.Scope.Salt, Scope: prefix.Scope, Width: prefix.Width, Payload: payload,
-	})
-	for _, entry := range append(uploads, release) {
-		var status directory.PinStatus
-		result, err := commit(entry)
-		if err == nil {
-			status, err = mpfsm.DecodePinStatus(result)
-		}
-		if err == nil && status != directory.PinOK && status != directory.PinNotFound {
-			err = rest.Problemf(rest.CodeBusy, "too many other pin requests were in progress")
-		}
-		if err != nil {
-			return afterPartialChange(err, len(prefix.Kept) > 0)
+	status, err := s.commitPrefixRelease(commit, prefix, revision)
+	if err == nil && status != directory.PinOK && status != directory.PinNotFound {
+		err = rest.Problemf(rest.CodeBusy, "too many other pin requests were in progress")
+	}
+	return afterPartialChange(err, len(prefix.Kept) > 0)
+}
+
+// commitPrefixRelease releases a whole pin by its ID. If that pin has just ended, other pins lose the counts instead.
+func (s *Server) commitPrefixRelease(commit commitFunc, prefix directory.PrefixRelease, revision uint64) (
+	directory.PinStatus, error) {
+	if prefix.ID != "" {
+		status, err := commitPinEntries(commit, mpfsm.EncodeRelease(directory.ReleaseRequest{
+			Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseTarget, Level5: true,
+			Tenant: &prefix.Scope.Salt, ID: prefix.ID,
+		}))
+		if err != nil || status != directory.PinStale {
+			return status, err
 		}
 	}
-	return nil
+	uploads, payload := mpfsm.SplitPinPayload(prefix.Hashes, s.deadlineBase())
+	return commitPinEntries(commit, append(uploads, mpfsm.EncodeRelease(directory.ReleaseRequest{
+		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseKeys, Level5: true,
+		Tenant: &prefix.Scope.Salt, Scope: prefix.Scope, Width: prefix.Width, Payload: payload,
+	}))...)
+}
+
+// commitPinEntries commits entries until one does not succeed, and returns the last status.
+func commitPinEntries(commit commitFunc, entries ...[]byte) (status directory.PinStatus, err error) {
+	for _, entry := range entries {
+		result, err := commit(entry)
+		if err != nil {
+			return 0, err
+		}
+		if status, err = mpfsm.DecodePinStatus(result); err != nil || status != directory.PinOK {
+			return status, err
+		}
+	}
+	return status, nil
 }
 
 // releaseVariant commits one part of the release of a prompt that was pinned by keys.

@@ -28,6 +28,9 @@ type PrefixRelease struct {
 	Scope  PinScope
 	Width  int
 	Hashes []byte
+	// ID is that of the counted pin if the prefix is all of it. It then loses its own counts, and not those of a newer
+	// pin with the same beginning.
+	ID string
 	// Kept has the keys of the chunks that must not lose a count. Each needs a count of its own first.
 	Kept []chunks.Key
 }
@@ -94,14 +97,14 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 		}
 	}
 	// Pins share their beginnings, and one without a world size can be released only together with its beginning.
-	// The longest match therefore goes first, and among equal ones, the pin that the keys name in full.
+	// The longest match therefore goes first.
 	lengths := make(map[*PinObject]int, len(counted))
 	for _, o := range counted {
 		lengths[o] = releasableChunks(o, wanted, counts)
 	}
 	counted = slices.DeleteFunc(counted, func(o *PinObject) bool { return lengths[o] == 0 })
 	slices.SortStableFunc(counted, func(a, b *PinObject) int {
-		return cmp.Or(lengths[b]-lengths[a], a.numChunks()-b.numChunks())
+		return cmp.Or(lengths[b]-lengths[a], fitOf(b, lengths[b])-fitOf(a, lengths[a]))
 	})
 	for _, o := range counted {
 		if prefix, found := planPrefixRelease(o, wanted, counts); found {
@@ -112,6 +115,18 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 		plan.IsPartial = plan.IsPartial || !chunk.released && counts[c] > 0
 	}
 	return plan
+}
+
+// fitOf ranks the pins of which a release matches equally many chunks. One that it names in full fits best. Next comes
+// one with the keys' world size, because a pin without one also protects chunks that the keys do not name.
+func fitOf(o *PinObject, length int) (fit int) {
+	if length == o.numChunks() {
+		fit += 2
+	}
+	if !o.Scope.anyWorld() {
+		fit++
+	}
+	return fit
 }
 
 // countedKey returns the key whose own count protects a key. As in Pinned, it may lack the suffix or deployment tags.
@@ -155,6 +170,9 @@ func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
 		return release, false
 	}
 	release = PrefixRelease{Scope: *o.Scope, Width: o.Width, Hashes: o.Hashes[:length*o.Width]}
+	if length == o.numChunks() {
+		release.ID = o.ID
+	}
 	for i := range length {
 		switch c := (scopedChunk{*o.Scope, string(o.hash(i))}); {
 		case isDue(c, wanted, counts):
