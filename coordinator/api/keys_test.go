@@ -181,6 +181,23 @@ func TestKeys_ReleaseThePinThatFitsBest(t *testing.T) {
 	}
 }
 
+func TestKeys_PreferThePinWithTheirTags(t *testing.T) {
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+		const tags = `,"tags":{"kv_dtype":"bf16"}`
+		tagged := append(sequence(8), 9, 9, 9, 9)
+		named := f.chunksOf(tagged)
+		mustSend(t, r, "POST", "/cache/pins", promptBody(sequence(16), ""))
+		mustSend(t, r, "POST", "/cache/pins", promptBody(tagged, tags))
+		for part := range slices.Chunk(named, 2) {
+			body := strings.ReplaceAll(keysBody(part, ""), `,"kv_rank"`, tags+`,"kv_rank"`)
+			mustSend(t, r, "DELETE", "/cache/pins", body)
+		}
+		if got := r.dir.Pinned(chunks.Key{Hash: named[0], Model: "m", Rank: chunks.KVRank(2, 0)}); got != 1 {
+			t.Errorf("got the count %d for the first chunk without tags, want 1", got)
+		}
+	})
+}
+
 // The leader's 404 for an unknown route must not reach the client, which would take it for "not pinned".
 func TestKeys_ReleaseThroughAnOlderLeader(t *testing.T) {
 	withCluster(t, replicas{unknownToPeers: "/cache/pins"}, 3, func(t *testing.T, c *replicas) {

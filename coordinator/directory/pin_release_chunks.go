@@ -104,7 +104,8 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 	}
 	counted = slices.DeleteFunc(counted, func(o *PinObject) bool { return lengths[o] == 0 })
 	slices.SortStableFunc(counted, func(a, b *PinObject) int {
-		return cmp.Or(lengths[b]-lengths[a], fitOf(b, lengths[b])-fitOf(a, lengths[a]))
+		return cmp.Or(lengths[b]-lengths[a], fitOf(b, lengths[b])-fitOf(a, lengths[a]),
+			len(b.Scope.Tags)-len(a.Scope.Tags)) // A pin with fewer of the keys' tags protects other variants too.
 	})
 	for _, o := range counted {
 		if prefix, found := planPrefixRelease(o, wanted, counts); found {

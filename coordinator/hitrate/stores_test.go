@@ -323,14 +323,16 @@ func TestComputed_RoundEndsBetweenTheRanksOfANewModel(t *testing.T) {
 func TestComputed_ModelWithSharedRanksWaitsOnlyOnce(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
 		f.start("a", withoutP2P)
-		f.settle()
-		f.reportRank("a", l1, 0, span{first: 0, count: 10})
-		f.settle()
-		f.reportRank("a", l1, 0, span{first: 10, count: 20})
+		time.Sleep(minRoundLength / 3) // so that no step coincides with a round
+		for _, stored := range []span{{first: 0, count: 10}, {first: 10, count: 20}} {
+			f.settle()
+			f.reportRank("a", l1, 0, stored)
+			f.reportRank("a", l1, 0, stored, func(b *directory.Batch) { b.Families[0].Model = "another" })
+		}
 		time.Sleep(minRoundLength)
 		f.elect(1)
-		if got := f.settle().Total.Computed; got != 30*chunkSize {
-			t.Errorf("got %d computed chunks, want 30", got/chunkSize)
+		if got := f.settle().Total.Computed; got != 60*chunkSize {
+			t.Errorf("got %d computed chunks of two models, want 60", got/chunkSize)
 		}
 	})
 }

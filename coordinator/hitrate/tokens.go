@@ -51,7 +51,7 @@ func (c *converter) next(table *chunks.Table, chunkSize int64) *converter {
 
 // enterOrDefer adds computed keys to the ledger, or else to c.deferred.
 func (c *converter) enterOrDefer(l *ledger, keys computedKeys) {
-	if c.newlyLacksRanks(keys.fresh) || c.newlyLacksRanks(keys.recomputed) {
+	if c.newlyLacksRanks(keys) {
 		keys.wasDeferred = true
 		c.deferred = append(c.deferred, keys)
 	} else {
@@ -66,13 +66,16 @@ func (c *converter) enter(l *ledger, keys computedKeys) {
 	}
 }
 
-func (c *converter) newlyLacksRanks(t tally) bool {
-	for kind := range t.firstGroup {
-		if ranks := c.indexedRanks(kind); ranks > 0 && ranks != c.known[kind] {
-			return true
+// newlyLacksRanks examines every kind of engine, so that the next round can confirm the ranks of each.
+func (c *converter) newlyLacksRanks(keys computedKeys) (lacks bool) {
+	for _, t := range []tally{keys.fresh, keys.recomputed} {
+		for kind := range t.firstGroup {
+			if ranks := c.indexedRanks(kind); ranks > 0 && ranks != c.known[kind] {
+				lacks = true
+			}
 		}
 	}
-	return false
+	return lacks
 }
 
 // tokens returns the token counts of computed keys.
