@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
@@ -67,6 +68,64 @@ func TestHealth_FollowsAnOutage(t *testing.T) {
 			w.awaitApplied(1)
 		})
 	}
+}
+
+// Whatever a partition fails with, the health names it, and the other partitions are still read.
+func TestHealth_FailedPartitionHoldsBackOnlyItself(t *testing.T) {
+	refuse := func(err *kerr.Error, keys ...kmsg.Key) func(*world) func() {
+		return func(w *world) func() {
+			return w.broker.Fault(kfake.Fault{Keys: keys, Partitions: []int32{1}, Err: err, Count: -1}).Remove
+		}
+	}
+	for name, fail := range map[string]func(*world) (repair func()){
+		"it has no leader":         refuse(kerr.LeaderNotAvailable, kmsg.Metadata, kmsg.Fetch),
+		"its offsets are unknown":  refuse(kerr.UnknownServerError, kmsg.ListOffsets),
+		"its records are withheld": refuse(kerr.UnknownServerError, kmsg.Fetch),
+		"its broker is down":       moveToDeadBroker,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, 2)
+			var servers [2][]string // by partition
+			for _, server := range strings.Fields("a b c d e f") {
+				r := oneKeyReport(server, 1)
+				w.produce(r)
+				servers[r.Partition] = append(servers[r.Partition], server)
+			}
+			repair := fail(w)
+			c, _ := w.lead()
+			w.await("the failure", func() bool { return strings.Contains(c.Health().Error, "partition 1") })
+			w.produce(oneKeyReport(servers[0][0], 2))
+			readable := len(servers[0]) + 1
+			w.wantAppliedOnce(uint64(readable), int64(readable))
+			repair()
+			all := readable + len(servers[1])
+			w.wantAppliedOnce(uint64(all), int64(all))
+			w.await("the recovery", func() bool { return c.Health() == Health{} })
+		})
+	}
+}
+
+// moveToDeadBroker gives partition 1 to a new broker, which closes every connection until it is repaired.
+func moveToDeadBroker(w *world) (repair func()) {
+	const node = 1
+	if _, _, err := w.broker.AddNode(node, 0); err != nil {
+		w.t.Fatal(err)
+	}
+	for partition, leader := range []int32{0, node} {
+		if err := w.broker.MoveTopicPartition(topicName, int32(partition), leader); err != nil {
+			w.t.Fatal(err)
+		}
+	}
+	var repaired atomic.Bool
+	w.broker.Control(func(kmsg.Request) (kmsg.Response, error, bool) {
+		if repaired.Load() || w.broker.CurrentNode() != node {
+			return nil, nil, false
+		}
+		w.broker.KeepControl()
+		return nil, errors.New("down"), true
+	})
+	return func() { repaired.Store(true) }
 }
 
 func failOffsetsOfPartition1(request kmsg.Request) (kmsg.Response, bool, error) {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -17,7 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
 )
 
-// session consumes a fixed set of partitions. It ends when the topic's partitions change.
+// session consumes a fixed set of partitions. It ends when the topic's partitions change, or to retry a failed fetch.
 type session struct {
 	*Consumer
 	topic      *topicMetadata
@@ -27,6 +28,8 @@ type session struct {
 	// followsFailedFetch is true if the previous session ended with errFetch. The error is then cleared only after one
 	// refresh without a failed fetch.
 	followsFailedFetch bool
+	// fetchErr is the first error of a fetch. It ends the session at the next refresh.
+	fetchErr atomic.Pointer[error]
 }
 
 // maxNewPartitionDelay limits how long new partitions are deferred while the existing partitions catch up.
@@ -60,9 +63,9 @@ func (s *session) run(ctx context.Context) (err error) {
 		defer stop()
 		return s.watchMetadata(reading, deferred)
 	})
-	all.GoErr(func() error {
+	all.Go(func() {
 		defer stop()
-		return s.poll(reading)
+		s.poll(reading)
 	})
 	s.queue.Run(reading, ctx) // Records that were already consumed are committed even if the topic changes.
 	return all.Wait()
@@ -98,20 +101,24 @@ func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
 }
 
 // caughtUp reports whether every previously consumed partition has reached the end offset that it had when the session
-// started.
+// started. An unknown end offset counts as not reached.
 func (s *session) caughtUp() bool {
 	for n, source := range s.topic.partitions {
-		if next := s.offsets.Position(source); next > 0 && next < s.topic.endOffsets[n] {
+		end, known := s.topic.endOffsets[n]
+		if next := s.offsets.Position(source); next > 0 && (!known || next < end) {
 			return false
 		}
 	}
 	return true
 }
 
-// watchMetadata refreshes the topic metadata periodically, and returns errTopicChanged if the partitions change. It
-// also starts the deferred partitions when they are due.
+// watchMetadata refreshes the topic metadata periodically, and returns an error if the partitions have changed or a
+// fetch has failed. It also starts the deferred partitions when they are due.
 func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offset) error {
 	for began := time.Now(); backoff.Sleep(ctx, s.opts.Refresh); {
+		if err := s.fetchErr.Load(); err != nil {
+			return *err
+		}
 		if len(deferred) > 0 && (s.caughtUp() || time.Since(began) > maxNewPartitionDelay) {
 			s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: deferred})
 			deferred = nil
@@ -156,25 +163,14 @@ func (l leaderLog) Submit(ctx context.Context, entry []byte) (cluster.Applied, e
 	return l.Propose(ctx, entry)
 }
 
-// poll fetches records and enqueues their batches until ctx ends or a fetch fails. It pauses while the queue is full.
-func (s *session) poll(ctx context.Context) error {
+// poll fetches records and enqueues their batches until ctx ends. It pauses while the queue is full.
+func (s *session) poll(ctx context.Context) {
 	for {
 		fetches := s.client.PollFetches(ctx)
 		if ctx.Err() != nil {
-			return nil
+			return
 		}
-		var fetchErr error
-		fetches.EachError(func(_ string, partition int32, err error) {
-			if lost := (*kgo.ErrDataLoss)(nil); errors.As(err, &lost) {
-				s.opts.Logger.Error("Kafka partition lost records", "topic", s.opts.Topic, "partition", partition,
-					"error", err)
-			} else {
-				fetchErr = err
-			}
-		})
-		if fetchErr != nil {
-			return fmt.Errorf("%w: %w", errFetch, fetchErr)
-		}
+		fetches.EachError(s.handleFetchError)
 		var all panics.Group
 		all.SetLimit(maxDecoders)
 		fetches.EachPartition(func(p kgo.FetchTopicPartition) {
@@ -183,9 +179,25 @@ func (s *session) poll(ctx context.Context) error {
 			})
 		})
 		if all.Wait() != nil { // the queue is closed
-			return nil
+			return
 		}
 	}
+}
+
+// handleFetchError stops fetching what has failed until the next session. The other partitions continue.
+func (s *session) handleFetchError(_ string, partition int32, err error) {
+	if _, isLoss := errors.AsType[*kgo.ErrDataLoss](err); isLoss { // The client continues by itself.
+		s.opts.Logger.Error("Kafka partition lost records", "topic", s.opts.Topic, "partition", partition, "error", err)
+		return
+	}
+	if partition < 0 { // The error concerns the whole topic or connection.
+		s.client.PauseFetchTopics(s.opts.Topic)
+		err = fmt.Errorf("%w: %w", errFetch, err)
+	} else {
+		s.client.PauseFetchPartitions(map[string][]int32{s.opts.Topic: {partition}})
+		err = fmt.Errorf("%w of partition %d: %w", errFetch, partition, err)
+	}
+	s.fetchErr.CompareAndSwap(nil, &err)
 }
 
 // enqueueRecords decodes the fetched records of one partition and enqueues their batches.
