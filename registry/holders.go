@@ -6,6 +6,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
+	"github.com/kvctrl/kvctrl/internal/order"
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
@@ -119,10 +120,10 @@ func (r *Registry) findPeer(requester WorkerRef, keys []Key,
 func comparePeers(a, b *streamRun, rank int64, now Micros) int {
 	aw, bw := a.stream.worker, b.stream.worker
 	return cmp.Or(
-		falseFirst(aw.Worker != rank, bw.Worker != rank),
-		falseFirst(a.stream.Location != CPULocation, b.stream.Location != CPULocation),
-		falseFirst(aw.quietSince(now) != 0, bw.quietSince(now) != 0),
-		falseFirst(a.stream.Lossy.Load(), b.stream.Lossy.Load()),
+		order.FalseFirst(aw.Worker != rank, bw.Worker != rank),
+		order.FalseFirst(a.stream.Location != CPULocation, b.stream.Location != CPULocation),
+		order.FalseFirst(aw.quietSince(now) != 0, bw.quietSince(now) != 0),
+		order.FalseFirst(a.stream.Lossy.Load(), b.stream.Lossy.Load()),
 		cmp.Compare(b.steps, a.steps),
 	)
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/kvctrl/kvctrl/internal/order"
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
@@ -240,10 +241,10 @@ func (s *Search) Hits() []Hit {
 // without heartbeats stays marked until it restarts.
 func CompareHits(a, b *Hit, lengthA, lengthB int) int {
 	return cmp.Or(
-		falseFirst(a.Compressed, b.Compressed),
-		falseFirst(a.Suspect, b.Suspect),
+		order.FalseFirst(a.Compressed, b.Compressed),
+		order.FalseFirst(a.Suspect, b.Suspect),
 		cmp.Compare(lengthB, lengthA),
-		falseFirst(a.Lossy, b.Lossy),
+		order.FalseFirst(a.Lossy, b.Lossy),
 		CompareQuiet(a.QuietSince, b.QuietSince),
 		cmp.Compare(a.Order, b.Order),
 	)
@@ -280,17 +281,6 @@ func (h *Hit) Class() (class int) {
 		class++
 	}
 	return class
-}
-
-// falseFirst compares two booleans, ordering false before true.
-func falseFirst(a, b bool) int {
-	switch {
-	case a == b:
-		return 0
-	case b:
-		return -1
-	}
-	return 1
 }
 
 // locationRun summarizes the prefix that a candidate's ranks hold in one location.
@@ -333,8 +323,8 @@ func (s *Search) bestLocation(c *candidate) (name string, inMemory int) {
 	return slices.MinFunc(locs, func(a, b locationRun) int {
 		return cmp.Or(
 			cmp.Compare(commonSteps(b), commonSteps(a)),
-			falseFirst(a.lossy, b.lossy),
-			falseFirst(!isMemoryHit(a), !isMemoryHit(b)),
+			order.FalseFirst(a.lossy, b.lossy),
+			order.FalseFirst(!isMemoryHit(a), !isMemoryHit(b)),
 			cmp.Compare(a.first, b.first),
 		)
 	}).name, inMemory

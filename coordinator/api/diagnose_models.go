@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 	"sort"
+
+	"github.com/kvctrl/kvctrl/internal/order"
 )
 
 // maxSearchedModels is the number of stored models that a diagnosis examines in detail.
@@ -62,24 +64,12 @@ func (d *diagnoser) rankModels() []rankedModel {
 	}
 	slices.SortStableFunc(ranking, func(a, b rankedModel) int {
 		return cmp.Or(
-			compareTrueFirst(a.isHit(), b.isHit()),
+			order.TrueFirst(a.isHit(), b.isHit()),
 			cmp.Compare(b.prefixChunks, a.prefixChunks),
-			compareTrueFirst(a.selected, b.selected),
+			order.TrueFirst(a.selected, b.selected),
 		)
 	})
 	return ranking
-}
-
-// compareTrueFirst is a comparison function that sorts true before false.
-func compareTrueFirst(a, b bool) int {
-	switch {
-	case a == b:
-		return 0
-	case a:
-		return -1
-	default:
-		return 1
-	}
 }
 
 // explainOmittedModels adds a reason if the list of holders is incomplete.

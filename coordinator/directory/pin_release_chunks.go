@@ -5,10 +5,11 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/internal/order"
 )
 
-// LMCache counts pins by chunk, so a client may pin a prompt and release any of its chunks by key. A ReleaseKeys entry
-// can release only a prefix of a counted pin. This file expresses the former through the latter.
+// LMCache counts pins by chunk, so a client may pin a prompt and release any of its chunks by key. A log entry can
+// release only a whole counted pin, or a prefix. This file expresses the former through the latter.
 
 // ChunkRelease takes one count from each of some chunks.
 type ChunkRelease struct {
@@ -96,19 +97,15 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 			}
 		}
 	}
-	// Pins share their beginnings, and one without a world size can be released only together with its beginning.
-	// The longest match therefore goes first.
-	lengths := make(map[*PinObject]int, len(counted))
+	var matches []pinMatch
 	for _, o := range counted {
-		lengths[o] = releasableChunks(o, wanted, counts)
+		if length := releasableChunks(o, wanted, counts); length > 0 {
+			matches = append(matches, pinMatch{o, length})
+		}
 	}
-	counted = slices.DeleteFunc(counted, func(o *PinObject) bool { return lengths[o] == 0 })
-	slices.SortStableFunc(counted, func(a, b *PinObject) int {
-		return cmp.Or(lengths[b]-lengths[a], fitOf(b, lengths[b])-fitOf(a, lengths[a]),
-			len(b.Scope.Tags)-len(a.Scope.Tags)) // A pin with fewer of the keys' tags protects other variants too.
-	})
-	for _, o := range counted {
-		if prefix, found := planPrefixRelease(o, wanted, counts); found {
+	slices.SortStableFunc(matches, bestFitFirst)
+	for _, match := range matches {
+		if prefix, found := planPrefixRelease(match.pin, wanted, counts); found {
 			plan.Prefixes = append(plan.Prefixes, prefix)
 		}
 	}
@@ -118,16 +115,21 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 	return plan
 }
 
-// fitOf ranks the pins of which a release matches equally many chunks. One that it names in full fits best. Next comes
-// one with the keys' world size, because a pin without one also protects chunks that the keys do not name.
-func fitOf(o *PinObject, length int) (fit int) {
-	if length == o.numChunks() {
-		fit += 2
-	}
-	if !o.Scope.anyWorld() {
-		fit++
-	}
-	return fit
+// pinMatch is a counted pin, with its length up to the last chunk that a release can take.
+type pinMatch struct {
+	pin    *PinObject
+	length int
+}
+
+// bestFitFirst orders the pins that compete for the chunks of a release.
+func bestFitFirst(a, b pinMatch) int {
+	return cmp.Or(
+		// Pins share their beginnings, and one without a world size can be released only together with its beginning.
+		b.length-a.length,
+		order.TrueFirst(a.length == a.pin.numChunks(), b.length == b.pin.numChunks()),
+		// A pin without a world size, or with fewer of the keys' tags, also protects chunks that the keys do not name.
+		order.TrueFirst(!a.pin.Scope.anyWorld(), !b.pin.Scope.anyWorld()),
+		len(b.pin.Scope.Tags)-len(a.pin.Scope.Tags))
 }
 
 // countedKey returns the key whose own count protects a key. As in Pinned, it may lack the suffix or deployment tags.

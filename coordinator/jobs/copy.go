@@ -180,14 +180,3 @@ func addBytes(total, bytes int64) int64 {
 	const limit = math.MaxInt64 >> 9
 	return min(total+min(max(bytes, 0), limit), limit)
 }
-
-// compareBools is like cmp.Compare, with false before true.
-func compareBools(a, b bool) int {
-	switch {
-	case a == b:
-		return 0
-	case b:
-		return -1
-	}
-	return 1
-}

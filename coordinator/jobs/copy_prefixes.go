@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/internal/order"
 )
 
 // A server computes the keys of a prefetch from token IDs, starting at the beginning of the prompt. This file therefore
@@ -129,7 +130,7 @@ func (c *copier) fillQueue(prefixes []*prefix) {
 	}
 	// After pinned prompts come those that are only in memory: a restart destroys them, and no slow disk delays them.
 	slices.SortStableFunc(c.queue.prefixes, func(a, b *prefix) int {
-		return compareBools(a.needsStaging && a.age != pinnedAge, b.needsStaging && b.age != pinnedAge)
+		return order.FalseFirst(a.needsStaging && a.age != pinnedAge, b.needsStaging && b.age != pinnedAge)
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/internal/order"
 )
 
 const (
@@ -106,7 +107,7 @@ type chunkOrder func(a, b *wantedChunk) int
 // those the most recently used.
 func byValue(a, b *wantedChunk) int {
 	return cmp.Or(
-		compareBools(b.Pinned, a.Pinned),
+		order.TrueFirst(a.Pinned, b.Pinned),
 		cmp.Compare(b.Accesses, a.Accesses),
 		cmp.Compare(a.IdleMinutes, b.IdleMinutes),
 		cmp.Compare(a.scanOrder, b.scanOrder),

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/internal/order"
 )
 
 const (
@@ -316,13 +317,13 @@ type targetScore struct {
 // compare returns a positive number if s is the better target.
 func (s targetScore) compare(other targetScore) int {
 	return cmp.Or(
-		compareBools(s.timely, other.timely),
-		compareBools(s.responsive, other.responsive),
-		compareBools(s.untried, other.untried),
+		order.FalseFirst(s.timely, other.timely),
+		order.FalseFirst(s.responsive, other.responsive),
+		order.FalseFirst(s.untried, other.untried),
 		cmp.Compare(other.displaces, s.displaces),
 		cmp.Compare(s.prefixQuarters, other.prefixQuarters),
-		compareBools(s.ready, other.ready),
-		compareBools(s.hasReported, other.hasReported),
+		order.FalseFirst(s.ready, other.ready),
+		order.FalseFirst(s.hasReported, other.hasReported),
 		cmp.Compare(s.tiebreak, other.tiebreak),
 	)
 }

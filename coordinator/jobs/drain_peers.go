@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/evidence"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/internal/order"
 )
 
 // maxPeers limits the servers that a drain copies to and whose L1 it relies on. Each status lists all P2P peers, so
@@ -56,7 +57,7 @@ func (d *drain) selectPeers() []directory.Server {
 		slices.SortFunc(servers, func(a, b directory.Server) int {
 			return cmp.Or(
 				cmp.Compare(sharedBytes[b.ID], sharedBytes[a.ID]),
-				compareBools(unsuitable[a.ID], unsuitable[b.ID]),
+				order.FalseFirst(unsuitable[a.ID], unsuitable[b.ID]),
 				cmp.Compare(xxh3.HashStringSeed(a.ID, seed), xxh3.HashStringSeed(b.ID, seed)),
 			)
 		})

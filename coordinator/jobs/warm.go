@@ -9,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/plan"
+	"github.com/kvctrl/kvctrl/internal/order"
 )
 
 // growthCheckInterval is how often a warm-up looks at an L1 that its server is still allocating.
@@ -197,9 +198,9 @@ func byDemand(a, b *wantedChunk) int {
 func byRetention(a, b *wantedChunk) int {
 	switch {
 	case a.Pinned != b.Pinned:
-		return compareBools(b.Pinned, a.Pinned)
+		return order.TrueFirst(a.Pinned, b.Pinned)
 	case a.Spare != b.Spare:
-		return compareBools(a.Spare, b.Spare)
+		return order.FalseFirst(a.Spare, b.Spare)
 	case !a.Spare && a.IdleMinutes != b.IdleMinutes:
 		return cmp.Compare(a.IdleMinutes, b.IdleMinutes)
 	}

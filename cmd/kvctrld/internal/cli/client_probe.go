@@ -20,6 +20,7 @@ import (
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/values"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/order"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -161,22 +162,11 @@ func sortByPreference(replicas []probeResult, addrs []string) {
 	slices.SortStableFunc(replicas, func(a, b probeResult) int {
 		return cmp.Or(
 			cmp.Compare(addrsInCluster(b), addrsInCluster(a)),
-			compareTrueFirst(a.knowsLeader(), b.knowsLeader()),
+			order.TrueFirst(a.knowsLeader(), b.knowsLeader()),
 			cmp.Compare(b.Term, a.Term),
-			compareTrueFirst(a.Role == "leader", b.Role == "leader"),
+			order.TrueFirst(a.Role == "leader", b.Role == "leader"),
 		)
 	})
-}
-
-// compareTrueFirst is a comparison function that sorts true before false.
-func compareTrueFirst(a, b bool) int {
-	switch {
-	case a == b:
-		return 0
-	case a:
-		return -1
-	}
-	return 1
 }
 
 func (p probeResult) timedOut() bool { return errors.Is(p.err, errTimeout) }
