@@ -12,8 +12,10 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -293,6 +295,51 @@ func TestConsumer_MovedServer(t *testing.T) {
 	}
 	w.lead()
 	w.wantAppliedOnce(1+batches, 1+batches*chunksPerBatch)
+}
+
+// A new partition waits for an old one for as long as that is unavailable, and no longer.
+func TestConsumer_MovedServerDuringAnOutage(t *testing.T) {
+	for name, delay := range map[string]time.Duration{"long outage": time.Second, "short outage": time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, 3)
+			options := append(producerOptions(w.broker), kgo.RecordPartitioner(kgo.ManualPartitioner()))
+			manual, err := kgo.NewClient(options...)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer manual.Close()
+			produce := func(seq int, partition int32) error {
+				r := oneKeyReport("a", seq)
+				r.Partition = partition
+				return manual.ProduceSync(t.Context(), r).FirstErr()
+			}
+			_, stop := w.lead()
+			if err := produce(1, 1); err != nil {
+				t.Fatal(err)
+			}
+			w.awaitApplied(1)
+			stop()
+			if err := errors.Join(produce(2, 1), produce(3, 2)); err != nil {
+				t.Fatal(err)
+			}
+
+			outage := w.broker.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Metadata, kmsg.Fetch}, Partitions: []int32{1},
+				Err: kerr.LeaderNotAvailable, Count: -1})
+			w.options.NewPartitionDelay = delay
+			c, _ := w.lead()
+			began := time.Now()
+			w.await("a refresh after 2 s", func() bool {
+				latest := c.metadata.Load()
+				return latest != nil && latest.requestedAt.Sub(began) > 2*time.Second
+			})
+			w.wantAppliedOnce(1, 1)
+			outage.Remove()
+			if delay == time.Hour { // With the other, a busy machine may start the new partition too early.
+				w.wantAppliedOnce(3, 3)
+			}
+		})
+	}
 }
 
 // Records that the broker has deleted count as lost and leave an event gap. The consumer continues after them.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"sync/atomic"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -24,6 +23,7 @@ type session struct {
 	topic      *topicMetadata
 	client     *kgo.Client
 	partitions map[int32]*partition
+	backlog    *backlog
 	queue      *outbox.Outbox
 	// followsFailedFetch is true if the previous session ended with errFetch. The error is then cleared only after one
 	// refresh without a failed fetch.
@@ -31,9 +31,6 @@ type session struct {
 	// fetchErr is the first error of a fetch. It ends the session at the next refresh.
 	fetchErr atomic.Pointer[error]
 }
-
-// maxNewPartitionDelay limits how long new partitions are deferred while the existing partitions catch up.
-const maxNewPartitionDelay = time.Minute
 
 // run consumes until the topic's partitions change, a fetch fails, or ctx ends.
 func (s *session) run(ctx context.Context) (err error) {
@@ -71,9 +68,8 @@ func (s *session) run(ctx context.Context) (err error) {
 	return all.Wait()
 }
 
-// startOffsets initializes s.partitions and returns the offset at which to start each partition. Partitions that were
-// never consumed are deferred while other partitions have unconsumed records: adding partitions moves some MP servers
-// to the new partitions, and a server's older events must be applied first.
+// startOffsets initializes s.partitions and s.backlog, and returns the offset at which to start each partition.
+// Partitions that were never consumed are deferred while there is a backlog.
 func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
 	immediate = map[int32]kgo.Offset{}
 	deferred = map[int32]kgo.Offset{}
@@ -93,35 +89,19 @@ func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
 			immediate[n] = kgo.NewOffset().At(next)
 		}
 	}
-	if len(immediate) == 0 || s.caughtUp() {
+	if s.backlog = newBacklog(s.topic, s.offsets); s.backlog.isRead() {
 		maps.Copy(immediate, deferred)
 		return immediate, nil
 	}
 	return immediate, deferred
 }
 
-// caughtUp reports whether every previously consumed partition has reached the end offset that it had when the session
-// started. An unknown end offset counts as not reached.
-func (s *session) caughtUp() bool {
-	for n, source := range s.topic.partitions {
-		end, known := s.topic.endOffsets[n]
-		if next := s.offsets.Position(source); next > 0 && (!known || next < end) {
-			return false
-		}
-	}
-	return true
-}
-
 // watchMetadata refreshes the topic metadata periodically, and returns an error if the partitions have changed or a
 // fetch has failed. It also starts the deferred partitions when they are due.
 func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offset) error {
-	for began := time.Now(); backoff.Sleep(ctx, s.opts.Refresh); {
+	for backoff.Sleep(ctx, s.opts.Refresh) {
 		if err := s.fetchErr.Load(); err != nil {
 			return *err
-		}
-		if len(deferred) > 0 && (s.caughtUp() || time.Since(began) > maxNewPartitionDelay) {
-			s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: deferred})
-			deferred = nil
 		}
 		t, err := s.fetchMetadata(ctx)
 		switch {
@@ -136,6 +116,14 @@ func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offs
 		default:
 			s.metadata.Store(t)
 			s.recordMetadata(t)
+		}
+		if len(deferred) == 0 {
+			continue
+		}
+		s.backlog.update(s.metadata.Load())
+		if s.backlog.isRead() || s.backlog.availableFor() > s.opts.NewPartitionDelay {
+			s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: deferred})
+			deferred = nil
 		}
 	}
 	return nil
