@@ -198,6 +198,50 @@ func TestKeys_PreferThePinWithTheirTags(t *testing.T) {
 	})
 }
 
+// A pin of a variant that is stored does not protect variants with more tags, so their keys do not release it.
+func TestKeys_ReleaseOnlyAPinThatProtectsThem(t *testing.T) {
+	prompt := sequence(8)
+	for name, tc := range map[string]struct {
+		stored, released []chunks.Tags
+		wantCount        int64
+	}{
+		"another variant":     {[]chunks.Tags{"", revisionA}, []chunks.Tags{revisionA}, 1},
+		"the only variant":    {[]chunks.Tags{revisionA}, []chunks.Tags{revisionA}, 0},
+		"its own and another": {[]chunks.Tags{"", revisionA}, []chunks.Tags{"", revisionA}, 0},
+		"another and its own": {[]chunks.Tags{"", revisionA}, []chunks.Tags{revisionA, ""}, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+				for _, tags := range tc.stored {
+					f.report("a", directory.Store, tags, prompt, 0)
+				}
+				mustSend(t, r, "POST", "/cache/pins", promptBody(prompt, ""))
+				var keys []string
+				for _, tags := range tc.released {
+					encoded, err := tags.MarshalJSON()
+					if err != nil {
+						t.Fatal(err)
+					}
+					for _, hash := range f.chunksOf(prompt) {
+						const key = `{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d,"tags":%s}`
+						keys = append(keys, fmt.Sprintf(key, hash, chunks.KVRank(2, 0), encoded))
+					}
+				}
+				response := r.send(t, "DELETE", "/cache/pins", `{"keys":[`+strings.Join(keys, ",")+`]}`)
+				if response.Code != 200 || strings.Contains(response.Body.String(), "world_size") {
+					t.Errorf("got %d %s, want 200 without a warning about the world size", response.Code, response.Body)
+				}
+				for _, hash := range f.chunksOf(prompt) {
+					key := chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(2, 0), Tags: tc.stored[0]}
+					if got := r.dir.Pinned(key); got != tc.wantCount {
+						t.Errorf("got the count %d, want %d", got, tc.wantCount)
+					}
+				}
+			})
+		})
+	}
+}
+
 // The leader's 404 for an unknown route must not reach the client, which would take it for "not pinned".
 func TestKeys_ReleaseThroughAnOlderLeader(t *testing.T) {
 	withCluster(t, replicas{unknownToPeers: "/cache/pins"}, 3, func(t *testing.T, c *replicas) {

@@ -42,9 +42,12 @@ type scopedChunk struct {
 	hash  string
 }
 
-// wantedChunk is a chunk to release.
+// wantedChunk is a chunk to release, in one of the scopes whose pins may protect its key.
 type wantedChunk struct {
-	released bool
+	released *bool // shared by all scopes of the key
+	// isOtherVariant is true if the chunk is also stored with exactly the scope's tags, of which the key has more. A pin
+	// with ExactTags then does not protect the key; see Pinned.
+	isOtherVariant bool
 }
 
 // PlanChunkRelease returns the changes that take one count from the chunk of each key. keys must have all ranks of a
@@ -70,19 +73,24 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 
 	plan.Revision = d.PinRevision()
 	_, table := d.capturePins()
-	wanted := map[scopedChunk]*wantedChunk{}
+	wanted := map[scopedChunk]wantedChunk{}
 	scopes := map[PinScope]bool{}
 	for _, key := range others {
 		size := chunks.WorldOf(key.Rank)
 		if key.Rank != chunks.KVRank(size, 0) {
 			continue
 		}
-		chunk := new(wantedChunk)
-		for _, key.Tags = range key.Tags.AppendSelectors(nil) {
+		released := new(bool)
+		for _, tags := range key.Tags.AppendSelectors(nil) {
 			for _, world := range []int{size, AnyWorld} {
 				scope := PinScope{Namespace: key.Namespace(), World: world}
+				scope.Tags = tags
 				scopes[scope] = true
-				wanted[scopedChunk{scope, string(key.Hash)}] = chunk
+				c := scopedChunk{scope, string(key.Hash)}
+				isOtherVariant := world != AnyWorld && !d.scopeCovers(&scope, key)
+				if _, taken := wanted[c]; !taken || !isOtherVariant {
+					wanted[c] = wantedChunk{released, isOtherVariant}
+				}
 			}
 		}
 	}
@@ -100,7 +108,7 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 	var matches []pinMatch
 	for _, o := range counted {
 		if length := releasableChunks(o, wanted, counts); length > 0 {
-			matches = append(matches, pinMatch{o, length})
+			matches = append(matches, pinMatch{o, length, len(o.Scope.Tags.Map())})
 		}
 	}
 	slices.SortStableFunc(matches, bestFitFirst)
@@ -110,15 +118,16 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 		}
 	}
 	for c, chunk := range wanted {
-		plan.IsPartial = plan.IsPartial || !chunk.released && counts[c] > 0
+		plan.IsPartial = plan.IsPartial || c.scope.anyWorld() && !*chunk.released && counts[c] > 0
 	}
 	return plan
 }
 
 // pinMatch is a counted pin, with its length up to the last chunk that a release can take.
 type pinMatch struct {
-	pin    *PinObject
-	length int
+	pin     *PinObject
+	length  int
+	numTags int
 }
 
 // bestFitFirst orders the pins that compete for the chunks of a release.
@@ -129,7 +138,7 @@ func bestFitFirst(a, b pinMatch) int {
 		order.TrueFirst(a.length == a.pin.numChunks(), b.length == b.pin.numChunks()),
 		// A pin without a world size, or with fewer of the keys' tags, also protects chunks that the keys do not name.
 		order.TrueFirst(!a.pin.Scope.anyWorld(), !b.pin.Scope.anyWorld()),
-		len(b.pin.Scope.Tags)-len(a.pin.Scope.Tags))
+		b.numTags-a.numTags)
 }
 
 // countedKey returns the key whose own count protects a key. As in Pinned, it may lack the suffix or deployment tags.
@@ -146,16 +155,17 @@ func (d *Directory) countedKey(key chunks.Key) (_ chunks.Key, found bool) {
 	return chunks.Key{}, false
 }
 
-// isDue reports whether a chunk has a count that the release has yet to take.
-func isDue(c scopedChunk, wanted map[scopedChunk]*wantedChunk, counts map[scopedChunk]int64) bool {
-	return wanted[c] != nil && !wanted[c].released && counts[c] > 0
+// isDue reports whether the release has yet to take a count from a chunk of a pin.
+func isDue(o *PinObject, c scopedChunk, wanted map[scopedChunk]wantedChunk, counts map[scopedChunk]int64) bool {
+	chunk, found := wanted[c]
+	return found && !*chunk.released && counts[c] > 0 && !(chunk.isOtherVariant && o.ExactTags)
 }
 
 // releasableChunks returns the length of a counted pin up to its last chunk that can be released.
-func releasableChunks(o *PinObject, wanted map[scopedChunk]*wantedChunk, counts map[scopedChunk]int64) (length int) {
+func releasableChunks(o *PinObject, wanted map[scopedChunk]wantedChunk, counts map[scopedChunk]int64) (length int) {
 	for i := range o.numChunks() {
 		switch c := (scopedChunk{*o.Scope, string(o.hash(i))}); {
-		case isDue(c, wanted, counts):
+		case isDue(o, c, wanted, counts):
 			length = i + 1
 		case counts[c] > 0 && o.Scope.anyWorld():
 			return length
@@ -166,7 +176,7 @@ func releasableChunks(o *PinObject, wanted map[scopedChunk]*wantedChunk, counts 
 
 // planPrefixRelease returns the release of a counted pin's chunks up to the last wanted one, and applies it to wanted
 // and to counts, which has the sum of all counted pins for each chunk.
-func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
+func planPrefixRelease(o *PinObject, wanted map[scopedChunk]wantedChunk,
 	counts map[scopedChunk]int64) (release PrefixRelease, found bool) {
 	length := releasableChunks(o, wanted, counts)
 	if length == 0 {
@@ -178,8 +188,8 @@ func planPrefixRelease(o *PinObject, wanted map[scopedChunk]*wantedChunk,
 	}
 	for i := range length {
 		switch c := (scopedChunk{*o.Scope, string(o.hash(i))}); {
-		case isDue(c, wanted, counts):
-			wanted[c].released = true
+		case isDue(o, c, wanted, counts):
+			*wanted[c].released = true
 			counts[c]--
 		case counts[c] > 0:
 			counts[c]--
