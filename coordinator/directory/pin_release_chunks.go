@@ -45,8 +45,8 @@ type scopedChunk struct {
 // wantedChunk is a chunk to release, in one of the scopes whose pins may protect its key.
 type wantedChunk struct {
 	released *bool // shared by all scopes of the key
-	// isOtherVariant is true if the chunk is also stored with exactly the scope's tags, of which the key has more. A pin
-	// with ExactTags then does not protect the key; see Pinned.
+	// isOtherVariant is true if the chunk is also stored with exactly the scope's tags, of which the key has more. A
+	// pin with ExactTags then does not protect the key; see Pinned.
 	isOtherVariant bool
 }
 
