@@ -216,18 +216,7 @@ func TestKeys_ReleaseOnlyAPinThatProtectsThem(t *testing.T) {
 					f.report("a", directory.Store, tags, prompt, 0)
 				}
 				mustSend(t, r, "POST", "/cache/pins", promptBody(prompt, ""))
-				var keys []string
-				for _, tags := range tc.released {
-					encoded, err := tags.MarshalJSON()
-					if err != nil {
-						t.Fatal(err)
-					}
-					for _, hash := range f.chunksOf(prompt) {
-						const key = `{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d,"tags":%s}`
-						keys = append(keys, fmt.Sprintf(key, hash, chunks.KVRank(2, 0), encoded))
-					}
-				}
-				response := r.send(t, "DELETE", "/cache/pins", `{"keys":[`+strings.Join(keys, ",")+`]}`)
+				response := r.send(t, "DELETE", "/cache/pins", variantKeysBody(t, f.chunksOf(prompt), tc.released))
 				if response.Code != 200 || strings.Contains(response.Body.String(), "world_size") {
 					t.Errorf("got %d %s, want 200 without a warning about the world size", response.Code, response.Body)
 				}
@@ -240,6 +229,56 @@ func TestKeys_ReleaseOnlyAPinThatProtectsThem(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A release that names two variants takes one count for each, in whatever order it names them.
+func TestKeys_ReleaseOfTwoVariants(t *testing.T) {
+	prompt := sequence(8)
+	tags, err := revisionA.MarshalJSON()
+	if err != nil {
+		t.Fatal(err)
+	}
+	untagged := promptBody(prompt, "")
+	for name, tc := range map[string]struct {
+		second   string // pinned besides the untagged prompt
+		wantLeft int
+	}{
+		"each has a pin":     {promptBody(prompt, `,"tags":`+string(tags)), 0},
+		"one has two pins":   {untagged, 1},
+		"one pin is for all": {`{"model_name":"m","token_ids":` + tokensJSON(prompt) + `}`, 1},
+	} {
+		for _, variants := range [][]chunks.Tags{{"", revisionA}, {revisionA, ""}} {
+			t.Run(name, func(t *testing.T) {
+				withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
+					for _, variant := range variants {
+						f.report("a", directory.Store, variant, prompt, 0)
+					}
+					mustSend(t, r, "POST", "/cache/pins", untagged)
+					mustSend(t, r, "POST", "/cache/pins", tc.second)
+					mustSend(t, r, "DELETE", "/cache/pins", variantKeysBody(t, f.chunksOf(prompt), variants))
+					if _, left := r.dir.PinObjects("", "", 0, 10); len(left) != tc.wantLeft {
+						t.Errorf("variants %q: got the pins %+v, want %d", variants, left, tc.wantLeft)
+					}
+				})
+			})
+		}
+	}
+}
+
+// variantKeysBody returns a request that names some chunks in each variant.
+func variantKeysBody(t *testing.T, hashes [][]byte, variants []chunks.Tags) string {
+	var keys []string
+	for _, tags := range variants {
+		encoded, err := tags.MarshalJSON()
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, hash := range hashes {
+			keys = append(keys, fmt.Sprintf(`{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d,"tags":%s}`,
+				hash, chunks.KVRank(2, 0), encoded))
+		}
+	}
+	return `{"keys":[` + strings.Join(keys, ",") + `]}`
 }
 
 // The leader's 404 for an unknown route must not reach the client, which would take it for "not pinned".

@@ -75,6 +75,11 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 	_, table := d.capturePins()
 	wanted := map[scopedChunk]wantedChunk{}
 	scopes := map[PinScope]bool{}
+	// A scope that covers several keys belongs to the one with the fewest tags, whatever the order of the request.
+	slices.SortFunc(others, func(a, b chunks.Key) int {
+		return cmp.Or(len(a.Tags.WithoutSuffix())-len(b.Tags.WithoutSuffix()), len(a.Tags)-len(b.Tags),
+			cmp.Compare(a.Tags, b.Tags), cmp.Compare(a.Rank, b.Rank))
+	})
 	for _, key := range others {
 		size := chunks.WorldOf(key.Rank)
 		if key.Rank != chunks.KVRank(size, 0) {
@@ -87,9 +92,8 @@ func (d *Directory) PlanChunkRelease(keys []chunks.Key) ChunkRelease {
 				scope.Tags = tags
 				scopes[scope] = true
 				c := scopedChunk{scope, string(key.Hash)}
-				isOtherVariant := world != AnyWorld && !d.scopeCovers(&scope, key)
-				if _, taken := wanted[c]; !taken || !isOtherVariant {
-					wanted[c] = wantedChunk{released, isOtherVariant}
+				if _, taken := wanted[c]; !taken {
+					wanted[c] = wantedChunk{released, world != AnyWorld && !d.scopeCovers(&scope, key)}
 				}
 			}
 		}
