@@ -36,6 +36,7 @@ type fakeCoordinator struct {
 
 func newFakeCoordinator(t *testing.T) *fakeCoordinator {
 	s := &fakeCoordinator{fail: map[string]int{}}
+	newest := map[string]directory.Batch{} // by server, a batch of its latest process
 	s.Server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(r.Body)
 		if err != nil {
@@ -58,8 +59,14 @@ func newFakeCoordinator(t *testing.T) *fakeCoordinator {
 			t.Errorf("invalid events: %v in %.300s", err, body)
 		}
 		for _, b := range batches {
-			if v := s.dir.Apply(&b); v != directory.Applied {
-				t.Errorf("got the verdict %d on %.300s, want it applied", v, body)
+			want := directory.Applied
+			if b.Incarnation < newest[b.Instance].Incarnation {
+				want = directory.Stale // A killed process's last request can come after its successor's first.
+			} else {
+				newest[b.Instance] = b
+			}
+			if got := s.dir.Apply(&b); got != want {
+				t.Errorf("got the verdict %d on %.300s, want %d", got, body, want)
 			}
 		}
 	}))
