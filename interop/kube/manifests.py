@@ -17,7 +17,7 @@ CHART = "deploy/helm/kvctrl"
 KUSTOMIZE_BASE = "deploy/kubernetes"
 RECIPE = "deploy/kubernetes/lmcache-operator"
 RESTRICTED_NAMESPACE = "restricted"
-RELEASED_COMMIT = "2792f427"  # version 0.16.0
+RELEASED_COMMIT = "180680e2"  # version 0.17.0
 TIMEOUT_SECONDS = 120
 
 CUSTOM_RESOURCES = {

@@ -16,7 +16,7 @@ const (
 	release06       = "09fe55def415"
 	release013      = "bb52c77ac134" // the last one below the base level
 	release015      = "d16c42c79939" // the last one that serves below the base level
-	previousRelease = "2792f427ff24" // 0.16.0
+	previousRelease = "180680e289d3" // 0.17.0
 )
 
 // previousLevel is the newest format level of previousRelease.

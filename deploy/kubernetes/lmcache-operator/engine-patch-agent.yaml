@@ -47,12 +47,12 @@ spec:
   initContainers:
     # A new hostPath belongs to root, but LMCache's images run as user 1000. NFS may refuse the chown.
     #disk - name: chown-disk
-    #disk   image: REGISTRY/kvctrld:0.17.0-dev
+    #disk   image: REGISTRY/kvctrld:0.18.0-dev
     #disk   command: [sh, -c, "chown 1000:1000 /var/cache/lmcache || true"]
     #disk   securityContext: {runAsUser: 0, runAsNonRoot: false}
     #disk   volumeMounts: [{name: l2-cache, mountPath: /var/cache/lmcache}]
     - name: kvctrl-agent
-      image: REGISTRY/kvctrld:0.17.0-dev
+      image: REGISTRY/kvctrld:0.18.0-dev
       # Makes this init container a sidecar, which starts before the MP server and stops after it.
       restartPolicy: Always
       # The agent needs the replicas' own names, because the Service keeps each client on one replica.

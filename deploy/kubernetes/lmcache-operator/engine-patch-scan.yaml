@@ -9,7 +9,7 @@
 spec:
   initContainers:
     - name: kvctrl-scan
-      image: REGISTRY/kvctrld:0.17.0-dev
+      image: REGISTRY/kvctrld:0.18.0-dev
       # Makes this init container a sidecar. It waits until the MP server has registered.
       restartPolicy: Always
       command: [kvctrld]

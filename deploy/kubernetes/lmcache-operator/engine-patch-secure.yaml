@@ -29,7 +29,7 @@ spec:
     - --l1-align-bytes=65536
   initContainers:
     - name: kvctrl-relay
-      image: REGISTRY/kvctrld:0.17.0-dev
+      image: REGISTRY/kvctrld:0.18.0-dev
       # Makes this init container a sidecar, which starts before the MP server and stops after it.
       restartPolicy: Always
       command: [kvctrld]

@@ -6,7 +6,7 @@ import logging
 from . import _refusals, _upstream
 from ._worker import _address
 
-__version__ = "0.17.0.dev0"
+__version__ = "0.18.0.dev0"
 __all__ = ["install"]
 
 _logger = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from ._scope import Adapter
 from ._storage import Finding, Inspection, Purged, PurgePreview, Storage, StoragePool, StorageProblem
 from ._tokens import Tokens
 
-__version__ = "0.17.0.dev0"
+__version__ = "0.18.0.dev0"
 
 __all__ = [
     "Adapter",

@@ -14,7 +14,7 @@ import (
 )
 
 // devVersion is the version of every build that is not a release. See contributing/releasing.md.
-const devVersion = "0.17.0-dev"
+const devVersion = "0.18.0-dev"
 
 // linkedBuild holds the values from -ldflags. Main sets it before any command runs.
 var linkedBuild buildID

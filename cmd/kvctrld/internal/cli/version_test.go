@@ -44,7 +44,7 @@ func TestPackageVersion_IncreasesWithEveryCommitAndMatchesTags(t *testing.T) {
 	run("git", "init", "-q")
 	run("git", "add", ".")
 	previous := "0.1.0~dev" // the version of the oldest packages
-	for _, tag := range []string{"v0.16.0", "", "", "v0.17.0-rc1", "", "v0.17.0", "", "", "v0.18.0"} {
+	for _, tag := range []string{"v0.17.0", "", "", "v0.18.0-rc1", "", "v0.18.0", "", "", "v0.19.0"} {
 		run("git", "commit", "-q", "--allow-empty", "-m", "next")
 		commitTime = commitTime.Add(time.Second)
 		if tag != "" {
