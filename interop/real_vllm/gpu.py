@@ -25,7 +25,7 @@ from real_vllm.outputs import HIT, TOLERANCE, CheckFailed, Engine, OutputChecker
 from real_vllm.verify import MOVED, PASSED, READ
 from real_vllm.verify_fixture import verify
 
-STEPS = "guide", "exact", "fp8", "sleep", "mpmode", "times"
+STEPS = "guide", "exact", "fp8", "mpmode", "sleep", "times"
 CORES_PER_SCENARIO, GPU_GIB_PER_SCENARIO = 3, 8
 MP_CHUNKS = 512
 
@@ -42,11 +42,14 @@ class GPUTest:
             self._invariant = replace(self._plain, flags=["--attention-backend", "FLASH_ATTN"], variables={"VLLM_BATCH_INVARIANT": "1"})
 
     def run(self, steps: Sequence[str]) -> None:
-        """Runs as many scenarios at once as the machine has room for, and then measures the times."""
-        scenarios: list[Callable[[], None]] = [getattr(self, step) for step in steps if step != "times"]
+        """Runs as many scenarios at once as the machine has room for, and then the steps that need the GPU for themselves."""
+        scenarios: list[Callable[[], None]] = [getattr(self, step) for step in steps if step not in ("sleep", "times")]
         room = min((os.cpu_count() or 1) // CORES_PER_SCENARIO, int(self._fixture.gpu_gib) // GPU_GIB_PER_SCENARIO)
         with ThreadPoolExecutor(max(room, 1)) as pool:
             failures = [failure for failure in pool.map(self._attempt, scenarios) if failure]
+        # vLLM checks what a sleep has freed against the whole GPU's free memory, which other engines would change.
+        if "sleep" in steps and (failure := self._attempt(self.sleep)):
+            failures.append(failure)
         if "times" in steps:
             gpu_times.run(self._fixture, self._seed)
         if failures:

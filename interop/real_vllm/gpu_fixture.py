@@ -35,11 +35,10 @@ class GPUModel(Model):
     dtype: str = "bfloat16"
     block_tokens: int = 16
     cache_gib: float = 0.3  # so small that a crowd causes preemptions
-    has_weights: bool = True
+    more_flags: tuple[str, ...] = ()
 
     def engine_flags(self) -> list[str]:
-        return ["--gpu-memory-utilization", "0.02", "--kv-cache-memory-bytes", str(int(self.cache_gib * (1 << 30))),
-                *([] if self.has_weights else ["--load-format", "dummy"])]
+        return ["--gpu-memory-utilization", "0.02", "--kv-cache-memory-bytes", str(int(self.cache_gib * (1 << 30))), *self.more_flags]
 
 
 @dataclass(frozen=True)
@@ -67,7 +66,8 @@ class GPUFixture:
         self.gpu_gib = 0.0
         if self.has_gpu:
             self.small = GPUModel(launcher.installation.full_model, model.LAYERS)
-            self.large = GPUModel(self._write_large_model(), 36, values_per_token=2048, cache_gib=4, has_weights=False)
+            self.large = GPUModel(self._write_large_model(), 36, values_per_token=2048, cache_gib=4,
+                                  more_flags=("--load-format", "dummy", "--max-num-seqs", "256"))
             self.gpu_gib = install.run_setup(launcher.installation.bin_dir, "measure the GPU's memory", "gpu-memory") / (1 << 30)
             for name in NOT_DEFAULTS:
                 del launcher.env[name]
