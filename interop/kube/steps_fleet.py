@@ -228,7 +228,7 @@ def _(fixture: FleetFixture) -> Any:
     fixture.api.shell("kubectl taint nodes --selector=nvidia.com/gpu.present nvidia.com/gpu-")
     shutil.rmtree(fixture.nodes[0].disk)
     released_chart = extract_released_chart(fixture.root, str(fixture.home))
-    fixture.api.shell(f"helm install kvctrl {released_chart} {TEST_VALUES},backup.enabled=true")
+    fixture.api.shell(f"helm install kvctrl {released_chart} {TEST_VALUES},backup.enabled=true,networkPolicy.enabled=false")
     fixture.api.define("LMCacheEngine", "lmcache.lmcache.ai/v1alpha1")
     fixture.api.request("POST", "/apis/lmcache.lmcache.ai/v1alpha1/namespaces/default/lmcacheengines", {
         "apiVersion": "lmcache.lmcache.ai/v1alpha1",

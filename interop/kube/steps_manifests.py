@@ -290,6 +290,17 @@ def _(fixture: ManifestsFixture) -> Any:
     return list(differences)
 
 
+@step("clients", "the error and the notes name the clients that are easy to forget: the omissions", [])
+def _(fixture: ManifestsFixture) -> Any:
+    texts = {
+        "error": fixture.manifests.render_error({"networkPolicy": {}}),
+        "notes": fixture.api.run("helm", "install", "notes", CHART, "--dry-run=client", "--values=-",
+                                 stdin=json.dumps(NAMED_CLIENTS)).partition("NOTES:")[2],
+    }
+    return [f"{where}: {word}" for where, text in texts.items()
+            for word in ["Ingress controller", "hostNetwork", "Cilium", "Prometheus"] if word not in text]
+
+
 @step("certificate", "only a release whose certificate has other names is rejected: the exceptions", {})
 def _(fixture: ManifestsFixture) -> Any:
     fixture.api.shell("""kubectl create namespace tls
@@ -358,7 +369,7 @@ class Upgrade:
 @step("upgrade", "installations of the released chart upgrade in place, and their volumes grow as documented", {
     "errors": {},
     "recreated": [],
-    "early errors": [True, True, True, True],
+    "early errors": [True, True, True],
     "ConfigMap changed": False,
     "size": "40Gi",
     "fields that the API server adds": [],
@@ -380,15 +391,14 @@ def _(fixture: ManifestsFixture) -> Any:
     new_parent = fixture.manifests.copy_chart("new-parent", aliases=["dense"])
     named_values = {**NAMED_CLIENTS, "fullnameOverride": "kv", "persistence": {"size": "1024Gi", "storageClass": "ssd"}}
     upgrades = {
-        "kvctrl": Upgrade(released, CHART, values={}, flags=("--reuse-values", SET_CLIENTS)),
+        "kvctrl": Upgrade(released, CHART, values={}, flags=("--reuse-values",)),
         "named": Upgrade(released, CHART, values=named_values),
         "aliased": Upgrade(old_parent, new_parent, values={"dense": NAMED_CLIENTS}),
     }
     errors = {}
     for name, upgrade in upgrades.items():
-        errors[name] = helm("install", name, upgrade.old_chart, "--create-namespace", values=upgrade.values)
+        errors[name] = helm("install", name, upgrade.old_chart, "--create-namespace", values=upgrade.values or NAMED_CLIENTS)
     old_uids = uids()
-    clients_error = helm("upgrade", "kvctrl", CHART, "--reuse-values", values={})
     for name, upgrade in upgrades.items():
         if not errors[name]:
             errors[name] = helm("upgrade", name, upgrade.new_chart, *upgrade.flags, values=upgrade.values)
@@ -415,7 +425,6 @@ def _(fixture: ManifestsFixture) -> Any:
         "errors": {name: error for name, error in errors.items() if error},
         "recreated": recreated,
         "early errors": [
-            "networkPolicy.clients" in clients_error,
             "--cascade=orphan" in resize_error,
             "--cascade=orphan" in new_volume_error,
             "cannot change" in rename_error,

@@ -89,12 +89,18 @@ networkPolicy:
   # closes the servers' HTTP and P2P ports to the clients. Your network plugin must enforce it.
   # Turn it off only if policies of your own restrict access.
   enabled: true
-  # The NetworkPolicy peers of your engines, routers and Prometheus. Pods with hostNetwork need an
-  # ipBlock. The list can be empty only with authentication and peer TLS, and without mpServers. The
-  # chart then creates no policy.
+  # The NetworkPolicy peers of all that connect: your engines and routers, the Prometheus that scrapes
+  # the ServiceMonitor, and the Ingress controller if an Ingress leads to the API or the web UI.
+  # Pods with hostNetwork need an ipBlock for their nodes. Cilium ignores that unless its
+  # policyCIDRMatchMode is nodes, and otherwise needs a CiliumNetworkPolicy with
+  # "fromEntities: [remote-node]" for the clients' ports.
+  # The list can be empty only with authentication and peer TLS, and without mpServers. The chart then
+  # creates no policy.
   clients: []
   #  - podSelector: {}  # all pods of the release's namespace
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: llm}}
+  #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
+  #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: ingress-nginx}}
 
 service:
   # NodePort and LoadBalancer require authentication. They also expose the ZeroMQ ports and
@@ -110,7 +116,8 @@ service:
   kvEventPorts: []
 
 # A second Service, NAME-http, with only the HTTP ports, for clients outside of the Kubernetes
-# cluster. It requires authentication, and should have TLS.
+# cluster. It requires authentication, and should have TLS. With the type ClusterIP, as behind an
+# Ingress, add the Ingress controller to networkPolicy.clients.
 httpService:
   enabled: false
   type: LoadBalancer
@@ -144,7 +151,8 @@ rbac:
 # The ServiceMonitor and the PrometheusRule require the Prometheus Operator. Set the labels that
 # your Prometheus selects, such as {release: prometheus}.
 serviceMonitor:
-  # With mpServers, this also creates a PodMonitor for the agents.
+  # With mpServers, this also creates a PodMonitor for the agents. Add the pods of Prometheus to
+  # networkPolicy.clients, or every scrape times out.
   enabled: false
   interval: 15s
   labels: {}

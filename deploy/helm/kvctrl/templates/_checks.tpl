@@ -78,7 +78,7 @@ replicas would never form a cluster. Helm cannot parse a certificate, but the na
   {{- end -}}
 {{- end -}}
 {{- if and (include "kvctrl.isEnabled" .Values.networkPolicy.enabled) (not .Values.networkPolicy.clients) -}}
-  {{- $isOpen := "every pod could %s: name the pods of your engines, routers and Prometheus in networkPolicy.clients, as with --set-json 'networkPolicy.clients=[{\"podSelector\":{}}]' for all of this namespace. If policies of your own restrict access, set networkPolicy.enabled=false" -}}
+  {{- $isOpen := "every pod could %s: name the pods of your engines, routers, Prometheus and any Ingress controller in networkPolicy.clients, as with --set-json 'networkPolicy.clients=[{\"podSelector\":{}}]' for all of this namespace. Pods with hostNetwork need an ipBlock, or with Cilium, a CiliumNetworkPolicy with fromEntities: [remote-node] for the clients' ports. If policies of your own restrict access, set networkPolicy.enabled=false" -}}
   {{- if not (include "kvctrl.authenticates" .) -}}
     {{- fail (printf $isOpen "use the API, which has no authentication") -}}
   {{- else if not (include "kvctrl.hasSetting" (list . "peer-tls-cert")) -}}
