@@ -94,14 +94,9 @@ class MoveTest(unittest.TestCase):
         self.assertRaisesRegex(RuntimeError, "other settings", move, engine(is_vllm=False), engine())
 
     def test_only_other_programs_move_to_an_unmodified_destination(self) -> None:
-        _compatibility.check_destination(engine(is_vllm=False), {}, "peer", is_lossy=False)
-        self.assertRaisesRegex(RuntimeError, "has no engine plugin", _compatibility.check_destination, engine(), {}, "peer", is_lossy=False)
-
-    def test_lossy_chunks_go_only_where_they_keep_their_mark(self) -> None:
-        previous = {_compatibility.KEY_FORMAT: 2}
-        _compatibility.check_destination(engine(), _compatibility.CAPABILITIES, "peer", is_lossy=True)
-        _compatibility.check_destination(engine(), previous, "peer", is_lossy=False)
-        self.assertRaisesRegex(RuntimeError, "lossy.*upgrade", _compatibility.check_destination, engine(), previous, "peer", is_lossy=True)
+        _compatibility.check_destination(engine(is_vllm=False), {}, "peer")
+        self.assertRaisesRegex(RuntimeError, "has no engine plugin", _compatibility.check_destination, engine(), {}, "peer")
+        _compatibility.check_destination(engine(), _compatibility.CAPABILITIES, "peer")
 
     def test_other_programs_compare_their_hashes_too(self) -> None:
         with self.assertRaisesRegex(RuntimeError, "PYTHONHASHSEED"):

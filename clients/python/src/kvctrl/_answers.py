@@ -126,8 +126,8 @@ class Lease(Answer):
 
     expires_at: Unix time by the replica's clock; 0 if the prompt is shorter than a chunk, or if pin_id names a pin without a TTL
     chunks: the number of protected chunks
-    pin_id: the argument for release(); empty until all replicas are of version 0.4 or later
-    stored: how many of the chunks the fleet stores now; None from a replica before version 0.6
+    pin_id: the argument for release()
+    stored: how many of the chunks the fleet stores now; None if that is unknown
     """
 
     expires_at: float = 0.0
@@ -137,8 +137,6 @@ class Lease(Answer):
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Lease:
-        if body["requested"] and "expires_at" not in body and "pin_id" not in body:
-            raise ValueError(f"{replica} is of a release without leases: the prompt is pinned until kvctrld unpin")
         expires_at, pin_id = body.get("expires_at", 0.0), body.get("pin_id", "")
         return cls(replica=replica, expires_at=expires_at, chunks=body["requested"], pin_id=pin_id, stored=body.get("stored"))
 

@@ -12,8 +12,9 @@ from collections.abc import Container, Mapping
 from .._lmcache import Engine, Key
 from .._sharing import _labels, _weights
 
-KEY_FORMAT, MARKS_LOSSY = "kvctrl_key_format", "kvctrl_marks_lossy"
-CAPABILITIES = {KEY_FORMAT: 2, MARKS_LOSSY: True}  # the fields that a destination adds to its response to a probe
+KEY_FORMAT = "kvctrl_key_format"
+# The fields that a destination adds to its response to a probe. Only a source with the plugin of 0.17 reads the second.
+CAPABILITIES = {KEY_FORMAT: 2, "kvctrl_marks_lossy": True}
 
 UNREPAIRED = "has no engine plugin"
 
@@ -44,17 +45,11 @@ def weights_in(description: Mapping[str, str]) -> _weights.Identity:
                              description.get("further_settings", ""), json.loads(description.get("adapters", "{}")))
 
 
-def check_destination(engine: Engine, response: Container[str], peer: str, is_lossy: bool) -> None:
-    """Raises an error if the response to a probe shows an engine that would accept the chunks unchecked, or take them for exact."""
-    if KEY_FORMAT not in response:
-        reason = UNREPAIRED
-    elif is_lossy and MARKS_LOSSY not in response:
-        reason = "would pass these lossy chunks on as exact ones; upgrade its engine plugin to 0.17"
-    else:
-        return
-    if is_repaired(engine):
+def check_destination(engine: Engine, response: Container[str], peer: str) -> None:
+    """Raises an error if the response to a probe shows an engine that would accept the chunks unchecked."""
+    if KEY_FORMAT not in response and is_repaired(engine):
         # kvctrl matches "cannot use the chunks", so do not reword it.
-        raise RuntimeError(f"the destination {peer} cannot use the chunks, because it {reason}; nothing was transferred")
+        raise RuntimeError(f"the destination {peer} cannot use the chunks, because it {UNREPAIRED}; nothing was transferred")
 
 
 def check_move(engine: Engine, source: Mapping[str, str], key: Key, lengths: list[int]) -> None:

@@ -93,7 +93,7 @@ def _transfer(protocol: ModuleType, engine: Engine, p2p: P2PBackend, peer: str, 
         mem_indexes=p2p.transfer_channel.get_local_mem_indices(pages))
     socket, capabilities = route.open()
     try:
-        _compatibility.check_destination(engine, capabilities, peer, is_lossy=bool(request.kvctrl_lossy))
+        _compatibility.check_destination(engine, capabilities, peer)
     except RuntimeError:
         socket.close()
         raise

@@ -19,7 +19,7 @@ _SEVERAL = "several"  # equals no digest
 
 @dataclass(eq=False)
 class _Label:
-    adapters: Mapping[str, str]  # the digest by name. A move from the plugin of 0.16 names all adapters of its source.
+    adapters: Mapping[str, str]  # the digest by name. A move names the adapters of all its chunks.
 
 
 _by_hash: WeakValueDictionary[object, _Label] = WeakValueDictionary()
