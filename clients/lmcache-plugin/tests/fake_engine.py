@@ -11,6 +11,7 @@ from kvctrl_lmcache._cache import _emptying
 from kvctrl_lmcache._hooks import wrap
 from kvctrl_lmcache._sharing import _adapter_reads, _checkpoint, _checksum, _generations, _keys, _plugins, _ranks, _reset, _settings, _weights
 
+MAX_ADAPTERS = 2
 Status = enum.Enum("Status", "WAITING RUNNING")
 
 
@@ -28,7 +29,8 @@ class Rank:
         self.vllm_config, self.parallel_config = self, SimpleNamespace()
         self.storage_manager = SimpleNamespace(storage_backends=dict.fromkeys(("LocalCPUBackend", *stores)))
         self.cache = _weights.Weights()
-        self.adapter_ids: set[int] = set()
+        self.adapter_ids: list[int] = []  # the least recently used first
+        self.on_read: Callable[[Adapter], object] = lambda _: None
         self.chunks: list[Key] = []  # of adapters
         self.obstacle: str | None = None
         self.checksums = self.hashings = 0
@@ -37,7 +39,13 @@ class Rank:
         return self
 
     def list_loras(self) -> set[int]:
-        return self.adapter_ids
+        return set(self.adapter_ids)
+
+    def add_lora(self, adapter: "Adapter") -> None:
+        if adapter.load_inplace or adapter.lora_int_id not in self.adapter_ids:
+            self.on_read(adapter)
+        others = [number for number in self.adapter_ids if number != adapter.lora_int_id]
+        self.adapter_ids = [*others, adapter.lora_int_id][-MAX_ADAPTERS:]
 
     def identify(self, is_needed: bool) -> list[str]:
         self.hashings += is_needed
@@ -54,7 +62,7 @@ class Rank:
 class Executor:
     def __init__(self, ranks: list[Rank], is_checksum_complete: bool, parallel: dict[str, object]) -> None:
         defaults = {"data_parallel_size": 1, "worker_cls": "vllm.v1.worker.gpu_worker.Worker", "worker_extension_cls": ""}
-        self.vllm_config = SimpleNamespace(lora_config=SimpleNamespace(max_cpu_loras=2), parallel_config=SimpleNamespace(**(defaults | parallel)))
+        self.vllm_config = SimpleNamespace(lora_config=SimpleNamespace(), parallel_config=SimpleNamespace(**(defaults | parallel)))
         self.ranks = ranks
         for rank in ranks:
             rank.parallel_config = self.vllm_config.parallel_config
@@ -146,18 +154,19 @@ class Core:
                 _adapter_reads.look_up(lambda *_: 0, None, request)
         scheduled = self.requests if self.has_room else {}
         plan = [SimpleNamespace(req_id=name, token_ids=[], save_spec=SimpleNamespace(can_save=True)) for name in scheduled]
-        _adapter_reads.plan_step(lambda *_: SimpleNamespace(requests=plan), None, SimpleNamespace(num_scheduled_tokens=scheduled))
+        sent = [SimpleNamespace(lora_request=request.lora_request) for request in scheduled.values()]
+        output = SimpleNamespace(num_scheduled_tokens=scheduled, scheduled_new_reqs=sent)
+        _adapter_reads.plan_step(lambda *_: SimpleNamespace(requests=plan), None, output)
         self.stores = [scheduled[each.req_id] for each in plan if each.save_spec.can_save]
         for request in scheduled.values():
             request.num_computed_tokens, request.status = 1, Status.RUNNING
+        for request in sent:
             if isinstance(request.lora_request, Adapter):
                 self._add_lora(request.lora_request)
 
     def _add_lora(self, adapter: Adapter) -> bool:
         for rank in self.first, self.last:
-            if len(rank.adapter_ids - {adapter.lora_int_id}) == self.vllm_config.lora_config.max_cpu_loras:
-                rank.adapter_ids.remove(min(rank.adapter_ids))
-            rank.adapter_ids.add(adapter.lora_int_id)
+            rank.add_lora(adapter)
         return True
 
     def _drop_adapters(self) -> None:

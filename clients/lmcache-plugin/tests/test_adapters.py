@@ -1,9 +1,11 @@
 """Tests that a request uses LMCache only while the files of its adapter are known, and that other files never meet its chunks."""
 
+import itertools
 import shutil
 import tempfile
 import unittest
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -141,17 +143,42 @@ class AdaptersTest(unittest.TestCase):
             self.core.step()
         self.assertEqual((waiting.is_stale(), self.core.stores), (True, [base]))
 
-    def test_adapter_that_a_step_may_evict_and_read_again(self) -> None:
-        self.add_other(2)
+    def test_step_evicts_none_of_its_own_adapters(self) -> None:
         running = self.core.admit(self.adapter)
         self.core.step()
+        self.add_other(2)
         self.train("second")
-        self.core.admit(Adapter(self.train("third", "other-3"), 3))
-        with self.assertLogs("kvctrl_lmcache", "WARNING"):
-            self.core.step()
-        self.assertTrue(running.is_stale())
+        self.core.last.on_read = reads = mock.Mock()
+        self.core.admit(third := Adapter(self.train("third", "other-3"), 3))
+        self.core.requests[id(running)] = self.core.requests.pop(id(running))
+        self.core.step()
+        reads.assert_called_once_with(third)
+        self.assertIn(running, self.core.stores)
 
-    def test_files_are_examined_only_before_the_ranks_read_them(self) -> None:
+    def test_no_step_stores_the_work_of_files_that_change_during_their_read(self) -> None:
+        def retrain(versions: list[str], _: Adapter) -> None:
+            for weights in versions:
+                self.train(weights)
+
+        reads = {"after an eviction": lambda: self.core.serve(self.adapter),
+                 "in place": lambda: self.core.serve(Adapter(self.path, in_place=True)),
+                 "in a load": lambda: self.core.add_lora(self.adapter) and self.core.serve(self.adapter)}
+        for (name, read), versions in itertools.product(reads.items(), (["second"], ["second", "first"])):
+            with self.subTest(name, versions=versions), mock.patch.object(_adapters, "_logger"):
+                self.train("first")
+                self.evict()
+                self.assertFalse(self.core.serve(self.adapter).is_stale())
+                self.evict()
+                with mock.patch.object(self.core.last, "on_read", partial(retrain, versions)):
+                    read()
+                self.assertEqual((self.core.stores, self.outcome()), ([], "none"))
+
+    def test_step_never_reads_an_adapter_itself(self) -> None:
+        self.core.last.on_read = reads = mock.Mock()
+        self.core.serve(adapter := Adapter(self.path, in_place=True))
+        self.assertEqual((reads.call_count, adapter.load_inplace), (1, True))
+
+    def test_files_are_examined_only_when_the_ranks_read_them(self) -> None:
         other = self.add_other(2)
         with mock.patch.object(_digests, "examine", wraps=_digests.examine) as examine:
             for adapter in self.adapter, other, self.adapter:
@@ -161,7 +188,7 @@ class AdaptersTest(unittest.TestCase):
             self.core.admit(self.adapter)
             for self.core.has_room in [False] * 10 + [True] * 10:
                 self.core.step()
-            self.assertEqual(examine.call_count, 2)  # when the request arrives, and when it is scheduled
+            self.assertEqual(examine.call_count, 3)  # when the request arrives, and before and after the read
 
     def test_adapter_that_is_replaced_from_another_path(self) -> None:
         self.core.add_lora(other := Adapter(self.train("second", "other"), in_place=True))

@@ -1,6 +1,7 @@
-"""Has the scheduler examine an adapter's files at the two moments before the ranks read them: a request's lookup, and its step."""
+"""Tells _adapters of the two moments at which a request depends on its adapter's files: its lookup, and each of its steps."""
 
 import contextlib
+import copy
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
@@ -15,7 +16,6 @@ _stepping: ContextVar[tuple[Tracker, EngineCore] | None] = ContextVar("stepping"
 @contextlib.contextmanager
 def stepping(tracker: Tracker, core: EngineCore) -> Iterator[None]:
     """Surrounds a step of an engine that has adapters."""
-    tracker.adapters.in_memory(tracker.listener(core))  # The ranks cannot be asked in the middle of it.
     try:
         with _lookups.setting(_stepping, (tracker, core)):
             yield
@@ -28,7 +28,7 @@ def look_up(original: Callable[..., object], connector: object, request: Request
     if request.lora_request is not None and not hasattr(request, "kvctrl_was_looked_up") and (step := _stepping.get()):
         tracker, core = step
         request.kvctrl_was_looked_up = True
-        tracker.adapters.before_lookup(request.lora_request, tracker.listener(core))
+        tracker.adapters.before_read(request.lora_request, tracker.listener(core))
     return original(connector, request, *args, **kwargs)
 
 
@@ -55,5 +55,9 @@ def _check(output: SchedulerOutput) -> set[str]:
     tracker, core = step
     requests = {name: request for name in output.num_scheduled_tokens if (request := core.scheduler.requests[name]).lora_request is not None}
     adapters = {request.lora_request.lora_int_id: request.lora_request for request in requests.values()}
-    tracker.adapters.before_step(adapters.values(), tracker.listener(core))
+    tracker.adapters.before_step(list(adapters.values()), tracker.listener(core))
+    for new in output.scheduled_new_reqs:
+        if new.lora_request is not None and new.lora_request.load_inplace:  # The ranks would read the files once more in each step.
+            new.lora_request = copy.copy(new.lora_request)
+            new.lora_request.load_inplace = False
     return {name for name, request in requests.items() if _generations.is_stale(request)}

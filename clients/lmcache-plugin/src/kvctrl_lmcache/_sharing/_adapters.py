@@ -1,8 +1,9 @@
 """Tracks the files from which the ranks have loaded each LoRA adapter. vLLM identifies an adapter only by its name and path.
 
 The ranks read the files when the adapter is added, and again whenever it has been evicted, which by default happens at every switch
-between two adapters. The files are examined only then, so an adapter in memory costs no I/O. If they change while requests wait for
-that read, the adapter is in doubt, and its requests bypass LMCache, until it is certain that the ranks read the files again.
+between two adapters. The scheduler has them do that before it plans a step's stores, and examines the files before and after the read.
+An adapter in memory costs no I/O. If the files change during the read, or while requests wait for it, the adapter is in doubt, and its
+requests bypass LMCache, until it is certain that the ranks read the files again.
 
 For an adapter from the Hub, the ranks would fetch the latest commit at every read. They keep to the one that was added instead.
 """
@@ -13,7 +14,7 @@ import logging
 import os
 import re
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from .. import _upstream
@@ -61,6 +62,7 @@ class Listener:
     """The engine's side. It identifies an adapter by name_of."""
 
     loaded_ids: Callable[[], set[int]]  # asks the ranks
+    read: Callable[[list[Adapter]], set[int]]  # has them load adapters, and returns the IDs that they have then
     on_locate: Callable[[str, str], object]  # gets the name of an adapter, and the directory from which the ranks must read it
     on_load: Callable[[str, str], None]  # gets the name of an adapter whose weights may be new, and their digest
     on_doubt: Callable[[str], None]  # gets the name of one whose requests may not get the weights that they were admitted with
@@ -71,11 +73,9 @@ class Adapters:
 
     def __init__(self, config: object) -> None:
         self._options = [str(getattr(config, name, None)) for name in OPTIONS]
-        self._capacity = getattr(config, "max_cpu_loras", None) or 0
         self._by_name: dict[str, Loaded] = {}
-        self._in_memory: set[int] | None = None  # the IDs that the ranks have once they have run the scheduled steps, if known
+        self._in_memory: set[int] | None = None  # the IDs that the ranks have, if known
         self._checked: set[str] = set()  # since the last step
-        self._is_reading = False  # The step that is being scheduled has the ranks read an adapter.
 
     def digests(self) -> dict[str, str]:
         return {name: loaded.digest for name, loaded in self._by_name.items() if not loaded.is_in_doubt}
@@ -97,7 +97,7 @@ class Adapters:
         files = _examine(directory)
         self.forget_memory()
         result = load()
-        self._record(adapter, directory, files, engine)
+        self._record(adapter, directory, files if _are_same(_examine(directory), files) else [], engine)
         return result
 
     def of_request(self, adapter: Adapter, engine: Listener) -> Loaded | None:
@@ -110,24 +110,22 @@ class Adapters:
                 self._record(adapter, directory, _examine(directory), engine)
         return self._certain(adapter)
 
-    def before_lookup(self, adapter: Adapter, engine: Listener) -> None:
+    def before_read(self, adapter: Adapter, engine: Listener) -> None:
         if self._will_be_read(adapter, engine) and name_of(adapter) not in self._checked:
             self._check(adapter, engine)
 
-    def before_step(self, adapters: Collection[Adapter], engine: Listener) -> None:
-        """To make room for one of a step's adapters, a rank can evict another, and then read that again too."""
-        if any(self._will_be_read(adapter, engine) for adapter in adapters):
-            is_full = len(self.in_memory(engine) | {adapter.lora_int_id for adapter in adapters}) > self._capacity
-            for adapter in adapters:
-                if (is_full or self._will_be_read(adapter, engine)) and name_of(adapter) not in self._checked:
-                    self._check(adapter, engine)
-            self._is_reading = True
+    def before_step(self, adapters: list[Adapter], engine: Listener) -> None:
+        """Has the ranks read the adapters that a step needs. If the step did that, it could store the work of new files under the old keys."""
+        if not (unread := [adapter for adapter in adapters if self._will_be_read(adapter, engine)]):
+            return
+        for adapter in unread:
+            self.before_read(adapter, engine)
+        self._in_memory = engine.read(adapters)
+        for adapter in unread:
+            self._check_read(adapter, engine)
 
     def end_step(self) -> None:
         self._checked.clear()
-        if self._is_reading:
-            self._is_reading = False
-            self.forget_memory()
 
     def _will_be_read(self, adapter: Adapter, engine: Listener) -> bool:
         return bool(adapter.load_inplace) or adapter.lora_int_id not in self.in_memory(engine)
@@ -143,6 +141,15 @@ class Adapters:
         if self._digest(adapter, files) == loaded.digest:
             loaded.files = files
         else:
+            self._doubt(name_of(adapter), "its files have changed", engine)
+
+    def _check_read(self, adapter: Adapter, engine: Listener) -> None:
+        """Equal contents are not enough after a change, because the ranks may have read others in between."""
+        if (loaded := self._certain(adapter)) is None:
+            return
+        if _commit_of(adapter, loaded.directory):  # It never changes, but a rank may have downloaded it again.
+            self._check(adapter, engine)
+        elif not _are_same(_examine(loaded.directory), loaded.files):
             self._doubt(name_of(adapter), "its files have changed", engine)
 
     def doubt_all(self, reason: str, engine: Listener) -> None:

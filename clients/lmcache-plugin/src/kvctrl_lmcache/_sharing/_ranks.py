@@ -4,7 +4,7 @@ from functools import partial
 from weakref import WeakSet
 
 from .._cache import _emptying
-from .._lmcache import OWN_BACKENDS, Connector, Engine, RankWorker
+from .._lmcache import OWN_BACKENDS, Adapter, Connector, Engine, RankWorker
 from .._mp import _names
 from . import _checkpoint, _checksum, _keys, _labels, _settings, _weights
 
@@ -42,6 +42,14 @@ def set_names(identity: _weights.Identity, layers: str) -> None:
 
 
 def loaded_adapters(worker: RankWorker) -> set[int]:
+    return worker.list_loras()
+
+
+def read_adapters(worker: RankWorker, adapters: list[Adapter]) -> set[int]:
+    """Loads the adapters of a step, and returns the IDs of all in memory. Those that the rank has go first, so that it evicts none of them."""
+    present = worker.list_loras()
+    for adapter in sorted(adapters, key=lambda adapter: adapter.lora_int_id not in present):
+        worker.add_lora(adapter)
     return worker.list_loras()
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TypeVar
 
-from .._lmcache import CacheLayout, EngineCore, Executor, Request
+from .._lmcache import Adapter, CacheLayout, EngineCore, Executor, Request
 from .._mp import _names
 from . import _adapters, _generations, _plugins, _ranks, _settings, _weights
 
@@ -106,7 +106,8 @@ class Tracker:
         _generations.assign(request, generation)
 
     def listener(self, core: EngineCore) -> _adapters.Listener:
-        return _adapters.Listener(partial(_loaded_adapters, core), partial(ask_ranks, core.model_executor, _adapters.set_directory),
+        return _adapters.Listener(partial(_loaded_adapters, core), partial(_read_adapters, core),
+                                  partial(ask_ranks, core.model_executor, _adapters.set_directory),
                                   partial(self._add_adapter, core), partial(_retire_adapter, core))
 
     def _add_adapter(self, core: EngineCore, name: str, files: str) -> None:
@@ -164,6 +165,10 @@ def _repeat_lookups(core: EngineCore) -> None:
 
 def _loaded_adapters(core: EngineCore) -> set[int]:
     return set().union(*ask_ranks(core.model_executor, _ranks.loaded_adapters))
+
+
+def _read_adapters(core: EngineCore, adapters: list[Adapter]) -> set[int]:
+    return set().union(*ask_ranks(core.model_executor, _ranks.read_adapters, adapters))
 
 
 def _retire_adapter(core: EngineCore, name: str) -> None:
