@@ -1,196 +1,219 @@
-"""Checks that an engine reuses no block of a transfer after its connection has broken, until the server has responded or is gone."""
+"""Checks that an engine serves, and answers correctly, while its MP server is away with some of its transfers, and then gets all blocks back."""
 
 import contextlib
 import os
+import re
 import signal
-import socket
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 import release
 from processes import wait_until
-from real_vllm.client import call
+from real_vllm import models_table, traffic
+from real_vllm.client import call, metric_sum
 from real_vllm.install import Installation
 from real_vllm.launcher import Launcher
 from real_vllm.model import MAX_MODEL_TOKENS, Model
+from real_vllm.models import HYBRID
 from real_vllm.mp_fixture import HEARTBEATS_PER_ENGINE, RECONNECTED, MPFixture
-from real_vllm.mp_recipe import NODES, Recipe
-from real_vllm.mp_restarts import L1_CHUNKS, WAITING
-from real_vllm.outputs import HIT, OUTPUT_TOKENS, SUFFIX, Engine, OutputChecker, Prompt, expect, must_fail, reset_prefix_cache
+from real_vllm.mp_fronts import DROP, REJECT, RESET, Proxy, Service
+from real_vllm.mp_recipe import NODES, Node, Recipe
+from real_vllm.mp_restarts import HOLDING, L1_CHUNKS, turnover_prompts
+from real_vllm.outputs import HIT, OUTPUT_TOKENS, SUFFIX, Engine, OutputChecker, Prompt, eventually, must_fail, reset_prefix_cache
+from real_vllm.variants import Variants
 
-STEPS = "zmq", "grpc"
-SERVER_PORT, PROXY_PORT = 5555, 5556
-STALL_SECONDS = 8  # after the break. Without a proof, the engine would continue after 2.
+STEPS = "zmq", "grpc", "ranks", "window", "hybrid", "proxy-zmq", "proxy-grpc"
+NODE = NODES[0]
+ENGINE = Engine(NODE.server_id, NODE.engine_url)
+VERDICTS = REJECT, DROP, RESET
+STALL_SECONDS = 8  # An engine that took a response of another thread for proof would free the blocks after 2.
 
-
-class Proxy:
-    """Forwards connections to an MP server. Its threads end with the test."""
-
-    def __init__(self, host: str) -> None:
-        self._host = host
-        self._sockets: list[socket.socket] = []
-        self.listen()
-
-    def listen(self) -> None:
-        self._listener = socket.create_server((self._host, PROXY_PORT))
-        threading.Thread(target=self._accept, args=(self._listener,), daemon=True).start()
-
-    def stop(self) -> None:
-        """The port then refuses connections, like that of a dead server without a proxy."""
-        _shut_down(self._listener)
-        self._listener.close()
-        self.break_connections()
-
-    def break_connections(self) -> None:
-        sockets, self._sockets = self._sockets, []
-        for end in sockets:
-            _shut_down(end)
-
-    def _accept(self, listener: socket.socket) -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                threading.Thread(target=self._serve, args=(listener.accept()[0],), daemon=True).start()
-
-    def _serve(self, client: socket.socket) -> None:
-        with client, contextlib.suppress(OSError), socket.create_connection((self._host, SERVER_PORT)) as server:
-            self._sockets += client, server
-            threading.Thread(target=_forward, args=(server, client), daemon=True).start()
-            _forward(client, server)
+Front = Service | Proxy
 
 
-def _forward(source: socket.socket, destination: socket.socket) -> None:
-    with contextlib.suppress(OSError):
-        while data := source.recv(1 << 16):
-            destination.sendall(data)
-    _shut_down(destination)
+def has_zmq(installation: Installation) -> bool:
+    return release.numbers(installation.versions["lmcache"]) < (0, 6)
 
 
-def _shut_down(end: socket.socket) -> None:
-    with contextlib.suppress(OSError):
-        end.shutdown(socket.SHUT_RDWR)
+def missing_transport(installation: Installation, step: str) -> str | None:
+    return "this LMCache has no ZeroMQ transport" if step.endswith("zmq") and not has_zmq(installation) else None
 
 
-def missing_transport(installation: Installation, transport: str) -> str | None:
-    is_removed = transport == "zmq" and release.numbers(installation.versions["lmcache"]) >= (0, 6)
-    return "this LMCache has no ZeroMQ transport" if is_removed else None
+@dataclass(frozen=True)
+class Setup:
+    model: Model
+    transport: str
+    server_flags: Sequence[str] = ()
 
 
 class MPConnectionsTest:
-    """Each node has one of the transports, and its engine connects through a proxy."""
+    """Each step has an engine of its own. The steps with a Service rotate its verdicts, so that each fault meets all three."""
 
     def __init__(self, launcher: Launcher, model: Model, seed: int) -> None:
+        self._installation = installation = launcher.installation
         self._outputs = OutputChecker(seed)
         self._frozen = Path(launcher.run_dir, "frozen")  # See inside/vllm_plugins/lmcache_cpu_server.py.
-        self._nodes = {transport: node for transport, node in zip(STEPS, NODES) if not missing_transport(launcher.installation, transport)}
-        flags = {node: ("--transport", transport, "--max-gpu-workers", "4") for transport, node in self._nodes.items()}
-        self._fixture = MPFixture(launcher, model, server_flags=flags)
+        self._key = Path(launcher.run_dir, "engine.key")
+        self._key.write_text("a-key-that-the-engine-lacks")
+        default = "zmq" if has_zmq(installation) else "grpc"
+        hybrid = Model(os.path.join(installation.families, "qwen"), values_per_token=128)
+        self._setups = {step: Setup(model, step.removeprefix("proxy-")) for step in STEPS} | {
+            "ranks": Setup(Model(installation.two_rank_model, ranks=2), default),
+            "window": Setup(Model(Variants(installation.variants).windowed_model), default),
+            "hybrid": Setup(hybrid, default, models_table.row_of(HYBRID).settings)}
+        self._proxy = Proxy(NODE.host)
+        self._server_flags: dict[Node, Sequence[str]] = {NODE: ()}
+        self._fixture = MPFixture(launcher, model, server_flags=self._server_flags)
 
     def run(self, steps: Sequence[str]) -> None:
-        fixture = self._fixture
-        fixture.start(L1_CHUNKS, engines=[])
-        for transport in steps:
-            self._node = node = self._nodes[transport]
-            self._engine, self._proxy = Engine(node.server_id, node.engine_url), Proxy(node.host)
-            options: dict[str, object] = {"host": f"{'tcp' if transport == 'zmq' else transport}://{node.host}", "port": PROXY_PORT}
-            fixture.launch_engine(node, fixture.model, *Recipe(fixture.model).connector(node, options))
-            fixture.wait_engine(node)
-            if transport == "zmq":  # gRPC keeps a client on its thread.
-                with fixture.probes[node].enabled("without-all_threads_respond"):
-                    must_fail(self.broken_while_thread_stalls, "with a barrier on only one thread", "wrong output")
-                self.broken_while_thread_stalls()
-            for scenario in self.broken_during_store, self.broken_during_load, self.killed_behind_proxy, self.killed:
-                print(f"  {scenario.__name__} over {transport}", flush=True)
-                scenario()
-            fixture.stop_engine(node)
+        self._fixture.start(L1_CHUNKS, engines=[])
+        self._fixture.kill_servers(NODES)
+        for step in steps:
+            faults: list[Callable[[Front], None]] = [self.frozen_during_store, self.frozen_during_load, self.killed]
+            fronts: list[Front] = [self._proxy] * len(faults)
+            if not step.startswith("proxy"):
+                faults += self.stopped, self.replaced
+                fronts = [Service(NODE.host, VERDICTS[(STEPS.index(step) + number) % len(VERDICTS)]) for number in range(len(faults))]
+            with self._engine(step, fronts[0].port):
+                if step == "proxy-zmq":  # gRPC keeps a client on its thread.
+                    with self._fixture.probes[NODE].enabled("without-all_threads_respond"):
+                        must_fail(self.broken_while_thread_stalls, "with a barrier on only one thread", "wrong output")
+                    self.broken_while_thread_stalls()
+                for fault, front in zip(faults, fronts):
+                    print(f"  {step}: {fault.__name__}, behind {front}", flush=True)
+                    fault(front)
+                    self._check_recovery()
         print(f"  {self._outputs.summary()}", flush=True)
+
+    def frozen_during_store(self, front: Front) -> None:
+        """The server reads the blocks when it resumes, and stores them as this prompt."""
+        prompt = self._new_prompt()
+        with self._outage(prompt, front, signal.SIGSTOP) as server:
+            os.kill(server, signal.SIGCONT)
+        self._outputs.check(ENGINE, prompt)
+
+    def frozen_during_load(self, front: Front) -> None:
+        """The late load must not reach the blocks of other prompts, which vLLM's own cache then serves."""
+        with self._outage(self._stored_prompt(), front, signal.SIGSTOP) as server:
+            os.kill(server, signal.SIGCONT)
+
+    def killed(self, front: Front) -> None:
+        with self._outage(self._stored_prompt(), front, signal.SIGKILL):
+            self._restart_server()
+
+    def stopped(self, front: Front) -> None:
+        """The server closes its port, and finishes its copy while it shuts down."""
+        prompt = self._new_prompt()
+        with self._outage(prompt, front, signal.SIGTERM, signal.SIGCONT):
+            self._restart_server()
+        self._outputs.check(ENGINE, prompt, cached=None)
+
+    def replaced(self, front: Front) -> None:
+        """The engine cannot use the new server, which has the other transport or a key, but it must get its blocks back."""
+        with self._outage(self._new_prompt(), front, signal.SIGKILL):
+            if has_zmq(self._installation):
+                self._restart_server("--transport", "zmq" if self._setup.transport == "grpc" else "grpc")
+            else:
+                self._restart_server("--api-key-file", str(self._key))
+            self._wait_all_blocks_free()
+            self._restart_server()
 
     def broken_while_thread_stalls(self) -> None:
         """The server's other threads respond, which proves nothing."""
-        outputs, engine = self._outputs, self._engine
-        prompt = outputs.cold(engine, "held", outputs.random_tokens(HIT) + SUFFIX)
-        others = self._long_prompts()
-        waits, reconnections = self._log().count(WAITING), self._log().count(RECONNECTED) + HEARTBEATS_PER_ENGINE
-        with ThreadPoolExecutor(1) as pool:
-            with self._fixture.server_switches.enabled("hold-copies"):
-                requests = [pool.submit(outputs.check_with_fields, engine, each, {}) for each in (prompt, *others)]
-                wait_until("the server has begun the store", self._is_storing, 100)
-                self._proxy.break_connections()
-                wait_until("the requests wait or end", lambda: self._log().count(WAITING) > waits or requests[1].done(), 100)
+        prompt, reconnections = self._new_prompt(), self._log().count(RECONNECTED)
+        self._wait_all_blocks_free()
+        reset_prefix_cache(ENGINE)
+        with self._fixture.server_switches.enabled("hold-copies"):
+            self._outputs.check_with_fields(ENGINE, prompt, {})
+            wait_until("the server has begun the store", self._is_storing, 100)
+            with self._proxy.cut():
                 time.sleep(STALL_SECONDS)
-            for request in requests:
-                request.result()
-        wait_until("the engine reconnects", lambda: self._log().count(RECONNECTED) >= reconnections, 100)
-        outputs.check(engine, prompt)
+                for other in self._others:
+                    self._outputs.check_with_fields(ENGINE, other, {})
+        self._wait_reconnected(reconnections)
+        self._wait_all_blocks_free()
+        self._outputs.check(ENGINE, prompt)
 
-    def broken_during_store(self) -> None:
-        """The server reads the blocks when it resumes, and stores them as this prompt."""
-        prompt = self._outputs.cold(self._engine, "frozen", self._outputs.random_tokens(HIT) + SUFFIX)
-        self._freeze(prompt, self._break_and_resume)
-        self._outputs.check(self._engine, prompt)
+    @contextlib.contextmanager
+    def _engine(self, step: str, port: int) -> Iterator[None]:
+        fixture = self._fixture
+        self._setup = setup = self._setups[step]
+        self._start_server()
+        options: dict[str, object] = {"host": f"{'tcp' if setup.transport == 'zmq' else 'grpc'}://{NODE.host}", "port": port}
+        variables = {"TEST_FAMILY": "qwen"} if step == "hybrid" else None
+        fixture.launch_engine(NODE, setup.model, *Recipe(setup.model).connector(NODE, options), variables=variables)
+        fixture.wait_engine(NODE)
+        self._others = turnover_prompts(self._outputs, ENGINE)
+        self._busy = [self._outputs.store(ENGINE, "busy", chunks=1) for _ in range(2)]
+        self._longest = self._outputs.cold(ENGINE, "longest", self._outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS))
+        yield
+        fixture.stop_engine(NODE)
+        fixture.kill_servers([NODE])
 
-    def broken_during_load(self) -> None:
-        """The late load must not reach the blocks of another prompt, which vLLM's own cache then serves."""
-        last = self._freeze(self._outputs.store(self._engine, "frozen"), self._break_and_resume)
-        expect("whether vLLM has cached the last prompt", self._outputs.check_while_busy(self._engine, last, shares_blocks=True) > HIT, True)
+    @contextlib.contextmanager
+    def _outage(self, prompt: Prompt, front: Front, *signals: signal.Signals) -> Iterator[int]:
+        """Cuts the server off in a prompt's transfer, and sends it the signals. Other prompts must then be served with all remaining blocks.
 
-    def killed_behind_proxy(self) -> None:
-        """The response of the new server frees the engine."""
-        def restart(server: int) -> None:
-            os.kill(server, signal.SIGKILL)
-            self._fixture.kill_servers([self._node])
-            self._fixture.start_servers([self._node], L1_CHUNKS)
-
-        self._freeze(self._outputs.store(self._engine, "frozen"), restart)
-        self._outputs.check(self._engine, self._outputs.store(self._engine, "new"))
-
-    def killed(self) -> None:
-        """The closed port frees the engine, while no server runs."""
-        def kill(server: int) -> None:
-            os.kill(server, signal.SIGKILL)
-            self._proxy.stop()
-
-        self._freeze(self._outputs.store(self._engine, "frozen"), kill, reconnects=False)
-
-    def _break_and_resume(self, server: int) -> None:
-        earlier = self._log().count(WAITING)
-        self._proxy.break_connections()
-        wait_until("the engine waits", lambda: self._log().count(WAITING) > earlier, 100)
-        time.sleep(STALL_SECONDS)
-        os.kill(server, signal.SIGCONT)
-
-    def _freeze(self, prompt: Prompt, disturb: Callable[[int], None], reconnects: bool = True) -> Prompt:
-        """Freezes the server at a prompt's transfer, and passes its process ID on while other prompts need all blocks. It returns the last."""
-        outputs, engine = self._outputs, self._engine
-        others = self._long_prompts()
-        reconnections = self._log().count(RECONNECTED) + HEARTBEATS_PER_ENGINE
-        with ThreadPoolExecutor(1) as pool:
-            with self._fixture.server_switches.enabled("freeze"):
-                requests = [pool.submit(outputs.check_with_fields, engine, each, {}) for each in (prompt, *others)]
-                server = int(wait_until("the server freezes", lambda: self._frozen.exists() and self._frozen.read_text()))
-            self._frozen.unlink()
-            try:
-                disturb(server)
-            finally:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(server, signal.SIGCONT)
-            for request in requests:
-                request.result()
-        if reconnects:
-            wait_until("the engine reconnects", lambda: self._log().count(RECONNECTED) >= reconnections, 100)
-        return others[-1]
-
-    def _long_prompts(self) -> list[Prompt]:
-        """Returns new prompts that together use every block of the engine."""
+        The block gets the server's process ID when the front is open again, and must bring a server back.
+        """
         outputs = self._outputs
-        prompts = [outputs.cold(self._engine, "long", outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS)) for _ in range(2)]
-        reset_prefix_cache(self._engine)  # It succeeds once the stores have ended.
-        return prompts
+        self._wait_all_blocks_free()
+        reset_prefix_cache(ENGINE)
+        earlier = self._log()
+        with ThreadPoolExecutor(2) as pool:
+            with self._fixture.server_switches.enabled("freeze"):
+                caught = pool.submit(outputs.check_with_fields, ENGINE, prompt, {})
+                server = int(wait_until("the server freezes", lambda: self._frozen.exists() and self._frozen.read_text(), 100))
+            self._frozen.unlink()
+            began = time.monotonic()
+            with traffic.requests(outputs, [(ENGINE, busy) for busy in self._busy]), front.cut():
+                for number in signals:
+                    os.kill(server, number)
+                caught.result()
+                longest = pool.submit(outputs.check_while_busy, ENGINE, self._longest)  # It may not fit, but must hold up no other.
+                held = wait_until("the engine logs its held blocks", lambda: re.search(HOLDING, self._log()[len(earlier):]), 100)
+                for other in self._others:
+                    outputs.check_with_fields(ENGINE, other, {})
+            print(f"    it {held[0]}, and has answered all prompts that fit after {time.monotonic() - began:.0f} s", flush=True)
+            yield server
+            longest.result()
+        self._wait_reconnected(earlier.count(RECONNECTED))
+        self._wait_all_blocks_free()
+        for other in reversed(self._others):
+            outputs.check_with_fields(ENGINE, other, {})
+
+    def _check_recovery(self) -> None:
+        self._outputs.check(ENGINE, self._stored_prompt())
+
+    def _new_prompt(self) -> Prompt:
+        return self._outputs.cold(ENGINE, "caught", self._outputs.random_tokens(HIT) + SUFFIX)
+
+    def _stored_prompt(self) -> Prompt:
+        prompt = self._outputs.store(ENGINE, "stored")
+        self._wait_all_blocks_free()
+        return prompt
+
+    def _start_server(self, *flags: str) -> None:
+        self._server_flags[NODE] = "--transport", self._setup.transport, "--max-gpu-workers", "4", *self._setup.server_flags, *flags
+        self._fixture.start_servers([NODE], L1_CHUNKS)
+
+    def _restart_server(self, *flags: str) -> None:
+        self._fixture.kill_servers([NODE])
+        self._start_server(*flags)
+
+    def _wait_reconnected(self, earlier: int) -> None:
+        connections = HEARTBEATS_PER_ENGINE + self._setup.model.ranks - 1
+        wait_until("the engine reconnects", lambda: self._log().count(RECONNECTED) >= earlier + connections, 200)
+
+    def _wait_all_blocks_free(self) -> None:
+        """It sends no request, because routers read this metric from idle engines too."""
+        eventually("the usage of vLLM's cache", lambda: metric_sum(ENGINE.url, "vllm:kv_cache_usage_perc"), 0, 200)
 
     def _is_storing(self) -> bool:
-        return bool(call(f"{self._node.server_url}/status")["storage_manager"]["l1_manager"]["write_locked_count"])
+        return bool(call(f"{NODE.server_url}/status")["storage_manager"]["l1_manager"]["write_locked_count"])
 
     def _log(self) -> str:
-        return self._fixture.engine_log(self._node)
+        return self._fixture.engine_log(NODE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from collections.abc import Sequence
@@ -12,7 +13,7 @@ from pathlib import Path
 from processes import wait_until
 from real_vllm import traffic
 from real_vllm.launcher import Launcher
-from real_vllm.model import MAX_MODEL_TOKENS, Model
+from real_vllm.model import CHUNK_TOKENS, ENGINE_CACHE_TOKENS, MAX_MODEL_TOKENS, Model
 from real_vllm.mp_fixture import HEARTBEATS_PER_ENGINE, RECONNECTED, MPFixture
 from real_vllm.mp_recipe import NODES, Node
 from real_vllm.outputs import HIT, OUTPUT_TOKENS, SUFFIX, CheckFailed, Engine, OutputChecker, Prompt, expect, must_fail, reset_prefix_cache
@@ -23,7 +24,13 @@ SHORT_OUTAGE, LONG_OUTAGE = 3, 60  # in seconds. A heartbeat fails only during t
 RECOVERY_SECONDS = 30
 DROP_SOON = "--worker-reap-timeout-seconds", "30", "--worker-registration-grace-seconds", "30"  # instead of after an hour
 DROPPED = "Reaped"  # from the server's log
-WAITING = "s for its MP server, which may still copy"  # from the engine's
+HOLDING = r"serves without \d+ of its \d+ KV cache blocks"  # from the engine's
+
+
+def turnover_prompts(outputs: OutputChecker, engine: Engine) -> list[Prompt]:
+    """Returns new prompts that together use every free block of an engine. They are too short to be stored or loaded."""
+    length = CHUNK_TOKENS - OUTPUT_TOKENS - 1
+    return [outputs.cold(engine, "short", outputs.random_tokens(length)) for _ in range(ENGINE_CACHE_TOKENS // CHUNK_TOKENS + 1)]
 
 
 class MPRestartsTest:
@@ -87,27 +94,28 @@ class MPRestartsTest:
         """After the failed heartbeat, LMCache frees the blocks of the store, which the server reads when it resumes."""
         engine = _engine_of(ONE_RANK)
         prompt = self._outputs.cold(engine, "frozen", self._outputs.random_tokens(HIT) + SUFFIX)
-        _, has_waited = self._freeze(prompt, signal.SIGCONT)
+        _, has_logged = self._freeze(prompt, signal.SIGCONT)
         self._outputs.check(engine, prompt)
-        expect("whether the engine has logged its wait", has_waited, True)
+        expect("whether the engine has logged its held blocks", has_logged, True)
 
     def frozen_during_load(self) -> None:
         """The late load must not reach the blocks of another prompt, which vLLM's own cache then serves."""
         engine = _engine_of(ONE_RANK)
-        last, _ = self._freeze(self._outputs.store(engine, "frozen"), signal.SIGCONT)
-        expect("whether vLLM has cached the last prompt", self._outputs.check_while_busy(engine, last, shares_blocks=True) > HIT, True)
+        others, _ = self._freeze(self._outputs.store(engine, "frozen"), signal.SIGCONT)
+        cached = [self._outputs.check_while_busy(engine, other, shares_blocks=True) for other in reversed(others)]
+        expect("whether vLLM has cached the last prompt", cached[0] > 0, True)
 
     def killed_while_frozen(self) -> None:
         self._freeze(self._outputs.store(_engine_of(ONE_RANK), "frozen"), signal.SIGKILL)
         self._check_recovery(ONE_RANK, time.monotonic())
 
-    def _freeze(self, prompt: Prompt, end: signal.Signals) -> tuple[Prompt, bool]:
-        """Freezes the server at a prompt's transfer, and sends it a signal once other prompts have reused all blocks or wait for them.
+    def _freeze(self, prompt: Prompt, end: signal.Signals) -> tuple[list[Prompt], bool]:
+        """Freezes the server at a prompt's transfer, and sends it a signal once other prompts have reused all free blocks.
 
-        It returns when the engine has reconnected, with the last of those prompts, and whether the engine has waited.
+        It returns when the engine has reconnected, with those prompts, and whether the engine has logged held blocks.
         """
         fixture, engine = self._fixture, _engine_of(ONE_RANK)
-        others = self._long_prompts(engine)
+        others = turnover_prompts(self._outputs, engine)
         reset_prefix_cache(engine)  # It succeeds once the stores have ended.
         earlier = len(fixture.engine_log(ONE_RANK))
 
@@ -119,16 +127,15 @@ class MPRestartsTest:
                 requests = [pool.submit(self._outputs.check_with_fields, engine, each, {}) for each in (prompt, *others)]
                 server = int(wait_until("the server freezes", lambda: self._frozen.exists() and self._frozen.read_text()))
             try:
-                wait_until("the requests wait or end", lambda: WAITING in log() or requests[-1].done(), 100)
+                for request in requests:
+                    request.result()
             finally:
                 self._frozen.unlink()
                 os.kill(server, end)
-            for request in requests:
-                request.result()
         if end == signal.SIGKILL:
             fixture.start_servers([ONE_RANK], L1_CHUNKS)
         wait_until("the engine reconnects", lambda: log().count(RECONNECTED) >= HEARTBEATS_PER_ENGINE)
-        return others[-1], WAITING in log()
+        return others, bool(re.search(HOLDING, log()))
 
     def _long_prompts(self, engine: Engine) -> list[Prompt]:
         """Returns new prompts that together use every block of the engine."""

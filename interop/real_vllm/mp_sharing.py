@@ -3,21 +3,20 @@
 import contextlib
 import json
 import os
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import release
 from processes import GaveUp, wait_until
-from real_vllm import odd_requests
+from real_vllm import adapter_reads, odd_requests
 from real_vllm.client import call
 from real_vllm.launcher import Launcher
-from real_vllm.model import BLOCK_TOKENS, ENGINE_CACHE_TOKENS, MAX_MODEL_TOKENS, Model
+from real_vllm.model import BLOCK_TOKENS, ENGINE_CACHE_TOKENS, Model
 from real_vllm.mp import A, B
 from real_vllm.mp_fixture import MPFixture
 from real_vllm.mp_recipe import NODES
+from real_vllm.mp_restarts import turnover_prompts
 from real_vllm.outputs import (
     HIT,
-    OUTPUT_TOKENS,
     SUFFIX,
     TOLERANCE,
     CheckFailed,
@@ -60,7 +59,7 @@ class MPSharingTest:
         for repair, scenario in repairs.items():
             with self._fixture.probes[NODES[0]].enabled(f"without-{repair}"):
                 must_fail(scenario, f"without the repair {repair}", "wrong output")
-        for scenario in self.retrained_adapter, self.new_weights, self.restarts:
+        for scenario in self.retrained_adapter, self.adapter_replaced_during_read, self.new_weights, self.restarts:
             print(f"  {scenario.__name__}", flush=True)
             scenario()
 
@@ -76,6 +75,9 @@ class MPSharingTest:
                 raise CheckFailed(f"wrong output with the files of the adapter {like}")
             expect(f"cached tokens with the files of the adapter {like}", cached, want_cached)
             self._fixture.wait_index_current()
+
+    def adapter_replaced_during_read(self) -> None:
+        adapter_reads.check(self._outputs, A, self._fixture.probes[NODES[0]], self._files, self._adapter_link, self._fixture.wait_index_current)
 
     def new_weights(self) -> None:
         """The engine gets new weights during a pause, and then its first ones without a pause or a reset. Both keep their chunks."""
@@ -158,31 +160,21 @@ class MPSharingTest:
         self._outputs.check(A, shorter, cached=shorter.hit)
 
     def slow_stores(self) -> None:
-        probes = self._fixture.probes[NODES[0]]
         self.slow_store()
-        with probes.enabled("without-update_requests"):  # The V1 model runner has only the other hook.
-            self.slow_store()
-        with probes.enabled("without-submit_store_request"):
-            must_fail(self.slow_store, "without the wait for stores", "wrong output")
+        with self._fixture.probes[NODES[0]].enabled("without-submit_store_request"):
+            must_fail(self.slow_store, "without holding the blocks of stores", "wrong output")
 
     def slow_store(self) -> None:
         """vLLM must not reuse the blocks that have left the sliding window until the server has copied them."""
         outputs = self._outputs
-        probes = self._fixture.probes[NODES[0]]
         tokens = outputs.random_tokens(2 * HIT)
-        beginning = outputs.cold(A, "shorter", tokens[:HIT] + SUFFIX)
+        beginning, others = outputs.cold(A, "shorter", tokens[:HIT] + SUFFIX), turnover_prompts(outputs, A)
         self._fixture.wait_index_current()
         reset_prefix_cache(A)
-        probes.forget_awaited_stores()
-        with ThreadPoolExecutor(1) as pool:
-            with self._fixture.server_switches.enabled("hold-copies"):
-                request(A, tokens + SUFFIX)
-                expect("whether a step that reuses no block has waited", probes.has("awaiting-store"), False)
-                longest_prompt = outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS)
-                other = pool.submit(request, A, longest_prompt)
-                wait_until("the other request waits or ends", lambda: probes.has("awaiting-store") or other.done(), 300)
-            other.result()
-        reset_prefix_cache(A)  # It succeeds once the stores have ended.
+        with self._fixture.server_switches.enabled("hold-copies"):
+            request(A, tokens + SUFFIX)
+            for other in others:
+                outputs.check_while_busy(A, other)
         self._fixture.wait_index_current()
         outputs.check(A, beginning)
 

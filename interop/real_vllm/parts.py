@@ -187,7 +187,7 @@ PARTS = (
          lambda job: DisksTest(job.launcher, job.seed).run()),
     Part("mp-restarts", "the plugin while MP servers restart, or drop an idle engine",
          lambda job: MPRestartsTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
-    Part("mp-breaks", "the plugin while the connection to a stalled MP server breaks, or that server dies, over both transports",
+    Part("mp-breaks", "the plugin while its MP server is frozen, killed, stopped or replaced, behind a Service or a proxy",
          lambda job: mp_connections.MPConnectionsTest(job.launcher, job.model, job.seed).run(job.steps), applies_with=(mp_mode, on_cpu),
          steps=mp_connections.STEPS, step_obstacle=mp_connections.missing_transport),
     Part("mp-keys", "an engine's keys after an upgrade of the plugin, another plugin's weights, an edited config.json and a pruned Hub cache",

@@ -78,8 +78,5 @@ class MPProbes(Switches):
         super().__init__(engine_dir)
         (self._dir / "retrieves").touch()
 
-    def forget_awaited_stores(self) -> None:
-        (self._dir / "awaiting-store").unlink(missing_ok=True)
-
     def held_loads(self) -> int:
         return len((self._dir / "retrieves").read_text().splitlines())

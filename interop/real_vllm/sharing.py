@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from real_vllm import adapter_reads
 from real_vllm.client import call
 from real_vllm.in_process_fixture import CPU, SLOW, InProcessFixture
 from real_vllm.in_process_recipe import CPU_CACHE_CHUNKS
@@ -80,9 +81,11 @@ class SharingTest:
 
     def adapters(self) -> None:
         self._run(self.adapter_with_new_path, self.adapter_with_new_weights, self.evicted_adapter_with_new_weights,
-                  self.adapter_with_new_commit, self.move_between_other_adapters, self.new_weights_spare_other_chunks)
+                  self.adapter_replaced_during_read, self.adapter_with_new_commit, self.move_between_other_adapters,
+                  self.new_weights_spare_other_chunks)
         self._without("add_adapter", self.adapter_with_new_weights, "wrong output")
         self._without("assign", self.adapter_with_new_weights, "wrong output")
+        self._without("plan_step", self.adapter_replaced_during_read, "wrong output")
         self._without("set_directory", self.adapter_with_new_commit, "wrong output")
 
     def _run(self, *scenarios: Callable[[], None]) -> None:
@@ -163,6 +166,9 @@ class SharingTest:
         self._in_memory[self._b].clear()
         for _ in range(2):
             self._request(self._b, self._trained)
+
+    def adapter_replaced_during_read(self) -> None:
+        adapter_reads.check(self._outputs, self._b, self._fixture.probes[self._b], self._files, self._adapter_link, lambda: None)
 
     def adapter_with_new_commit(self) -> None:
         """An adapter from the Hub keeps its weights when it is evicted, and gets those of a new commit when it is loaded again."""

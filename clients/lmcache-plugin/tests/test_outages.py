@@ -2,7 +2,7 @@
 
 import math
 import socket
-import tempfile
+import threading
 import unittest
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -12,11 +12,11 @@ from unittest import mock
 from kvctrl_lmcache._mp import _outages, _recovery
 from test_pending_transfers import Clock
 
-SETTLE = _recovery.SETTLE_SECONDS
+SETTLE = _outages.SETTLE_SECONDS
 
 
 class ProofTest(unittest.TestCase):
-    def proven_at(self, respond: Callable[[float], tuple[float, Exception | None]], refuses: Callable[[float], bool] = lambda _: False,
+    def proven_at(self, respond: Callable[[float], tuple[float, Exception | None]], other_transport_at: float = math.inf,
                   last_break: Callable[[float], float] = lambda _: -1, uses_zmq: bool = True,
                   other_threads_at: float = 0) -> float:
         """respond gets the time of a barrier, and returns the time and the error of its response. The others get the current time."""
@@ -35,8 +35,8 @@ class ProofTest(unittest.TestCase):
             return clock.now >= other_threads_at
 
         adapter: Any = mock.Mock(req_client=SimpleNamespace(store=send))
-        with (mock.patch.object(clock, "sleep", sleep),
-              mock.patch.multiple(_outages, time=clock, all_threads_respond=sweep, refuses_connections=lambda _: refuses(clock.now)),
+        with (mock.patch.object(clock, "sleep", sleep, create=True),
+              mock.patch.multiple(_outages, time=clock, all_threads_respond=sweep, has_other_transport=lambda _: clock.now >= other_transport_at),
               mock.patch.multiple(_recovery, last_break=lambda _: last_break(clock.now), uses_zmq=lambda _: uses_zmq)):
             _outages.wait_for_proof(adapter)
         return clock.now
@@ -48,43 +48,44 @@ class ProofTest(unittest.TestCase):
         times = [self.proven_at(lambda _: (0, None), uses_zmq=uses_zmq, other_threads_at=300) for uses_zmq in (True, False)]
         self.assertEqual(times, [300 + SETTLE, SETTLE])
 
-    def test_killed_server_refuses_connections(self) -> None:
-        self.assertEqual(self.proven_at(lambda _: (math.inf, None), refuses=lambda now: now >= 30), 30 + SETTLE)
-
-    def test_proxy_that_restarts_proves_nothing(self) -> None:
-        self.assertEqual(self.proven_at(lambda _: (300, None), refuses=lambda now: now % 10 < 1), 300 + SETTLE)
+    def test_successor_has_the_other_transport(self) -> None:
+        self.assertEqual(self.proven_at(lambda _: (math.inf, None), other_transport_at=30, other_threads_at=math.inf), 30 + SETTLE)
 
     def test_barrier_that_is_lost_with_its_connection_is_sent_again(self) -> None:
         proven_at = self.proven_at(lambda sent: (sent if sent > 59 else math.inf, None), last_break=lambda now: min(now, 59))
         self.assertAlmostEqual(proven_at, 60 + SETTLE, delta=1)
 
     def test_only_the_servers_own_errors_count(self) -> None:
-        def respond(sent: float) -> tuple[float, Exception]:
-            return sent, RuntimeError("UNAVAILABLE" if sent < 60 else "UNIMPLEMENTED")
+        others = ("UNAVAILABLE: Socket closed", "CANCELLED", "UNKNOWN: Stream removed", "INTERNAL: Received RST_STREAM with error code 2",
+                  "PERMISSION_DENIED: RBAC: access denied", "UNIMPLEMENTED: Received http2 header with status: 404")
+        for own in ("UNIMPLEMENTED: Method not found!", "UNAUTHENTICATED: Invalid or missing API key", "INVALID_ARGUMENT: key",
+                    "UNKNOWN: Exception calling application: 0", "INTERNAL: Exception deserializing request!"):
+            def respond(sent: float, own: str = own) -> tuple[float, Exception]:
+                return sent, RuntimeError(others[int(sent // 10)] if sent < 60 else own)
 
-        self.assertAlmostEqual(self.proven_at(respond, uses_zmq=False), 60 + SETTLE, delta=1)
+            self.assertAlmostEqual(self.proven_at(respond, uses_zmq=False), 60 + SETTLE, delta=1, msg=own)
 
 
-class PortTest(unittest.TestCase):
-    def test_tcp(self) -> None:
-        with socket.socket() as server:
+class TransportTest(unittest.TestCase):
+    def verdicts(self, greeting: bytes | None) -> list[bool]:
+        """Returns whether engines with ZMQ and with gRPC take the server for a successor. Without a greeting, its port is closed."""
+        def greet() -> None:
+            for _ in range(2):
+                with server.accept()[0] as connection:
+                    connection.sendall(greeting or b"")
+
+        with socket.socket() as server, mock.patch.object(_outages, "PROBE_SECONDS", 60):
             server.bind(("127.0.0.1", 0))
-            urls = [f"{start}:{server.getsockname()[1]}" for start in ("tcp://127.0.0.1", "grpc://localhost")]
-            self.assertEqual(list(map(_outages.refuses_connections, urls)), [True, True])
-            with mock.patch.object(_outages, "_has_icmp_error", return_value=True):
-                self.assertFalse(_outages.refuses_connections(urls[0]))
-            server.listen(0)  # It never accepts, as if it were stalled, so later connections time out.
-            self.assertEqual(list(map(_outages.refuses_connections, urls * 2)), [False] * 4)
+            if greeting is not None:
+                server.listen()
+                threading.Thread(target=greet, daemon=True).start()
+            clients = {"tcp": SimpleNamespace(_message_queue_client=None), "grpc": SimpleNamespace()}
+            adapters: list[Any] = [SimpleNamespace(kvctrl_server_url=f"{scheme}://127.0.0.1:{server.getsockname()[1]}", req_client=client)
+                                   for scheme, client in clients.items()]
+            return list(map(_outages.has_other_transport, adapters))
 
-    def test_unix_socket(self) -> None:
-        with tempfile.TemporaryDirectory() as home, socket.socket(socket.AF_UNIX) as server:
-            urls = [f"{scheme}://{home}/server" for scheme in ("ipc", "grpc+unix")]
-            self.assertEqual(list(map(_outages.refuses_connections, urls)), [True, True])
-            server.bind(f"{home}/server")
-            self.assertEqual(list(map(_outages.refuses_connections, urls)), [True, True])
-            server.listen()
-            self.assertEqual(list(map(_outages.refuses_connections, urls)), [False, False])
-
-    def test_name_that_does_not_resolve_proves_nothing(self) -> None:
-        with mock.patch.object(socket, "getaddrinfo", side_effect=socket.gaierror):
-            self.assertFalse(_outages.refuses_connections("tcp://server:5555"))
+    def test_only_a_greeting_in_the_other_transport_is_proof(self) -> None:
+        self.assertEqual(self.verdicts(bytes.fromhex("ff00000000000000017f")), [False, True])
+        self.assertEqual(self.verdicts(bytes.fromhex("000018040000000000000400400000")), [True, False])
+        for greeting in None, b"", b"HTTP/1.1 503 Service Unavailable\r\n":
+            self.assertEqual(self.verdicts(greeting), [False, False])

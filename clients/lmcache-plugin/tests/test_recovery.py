@@ -85,14 +85,11 @@ class RecoveryTest(unittest.TestCase):
             _recovery.run_heartbeat(beat, self.heartbeat)
         self.assertFalse(self.worker._health_event.is_set())
 
-    def test_transfers_of_a_surviving_server_end_before_they_are_given_up(self) -> None:
-        store = mock.Mock()
-        store.query.side_effect = [False, False, True]  # It has ended at the third poll.
-        self.worker.store_futures["request"] = store
+    def test_break_is_logged_once_and_starts_the_heartbeats(self) -> None:
         self.break_connection()
-        with mock.patch.object(_recovery, "SETTLE_SECONDS", 3600):
-            polls_before_lmcache_runs = _recovery.check_transfers(lambda _: store.query.call_count, self.worker)
-        self.assertEqual(polls_before_lmcache_runs, 3)
+        with self.assertNoLogs("kvctrl_lmcache"):
+            _recovery.cancel_streams(nothing, self.connection)
+        _recovery.check_transfers(nothing, self.worker)
         self.worker._ensure_heartbeat_started.assert_called_once()
 
     def test_lost_transfers_are_given_up_even_if_the_server_is_back(self) -> None:
@@ -101,9 +98,8 @@ class RecoveryTest(unittest.TestCase):
         self.worker.retrieve_futures["request"] = (load, [])
         self.break_connection()
         self.worker._health_event.set()
-        with mock.patch.object(_recovery, "SETTLE_SECONDS", 0):
-            # LMCache gives up the transfers if it finds the server unhealthy.
-            lmcache_sees_health = _recovery.check_transfers(lambda worker: worker._health_event.is_set(), self.worker)
+        # LMCache gives up the transfers if it finds the server unhealthy.
+        lmcache_sees_health = _recovery.check_transfers(lambda worker: worker._health_event.is_set(), self.worker)
         self.assertIs(lmcache_sees_health, False)
 
     def test_records_an_event_for_an_unhealthy_server(self) -> None:

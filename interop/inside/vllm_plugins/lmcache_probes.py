@@ -10,6 +10,7 @@
     queued-events   gets the number of events that LMCache keeps after each store, with enable_kv_events
     handshakes      gets a line for each handshake that the engine begins
     steps           if it exists, gets a line for each step of one token: the scheduler's CPU time and round trips, and the waiting requests
+    hold-adapters   while it exists, a rank waits before it reads an adapter, and meanwhile has the file reading-adapter
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
     short-loans     while it exists, the pages that the engine lends to a reader return at once
 
@@ -18,11 +19,10 @@ With TEST_HUB_CACHE in its environment, an engine reads models from that cache, 
 With TEST_WITHOUT_READ_FILE, its LMCache lacks a method that kvctrl-lmcache repairs.
 With TEST_WITHOUT_SWITCHES, no repair can be turned off, which saves a look at a file in each call.
 
-An engine with an MP server has own_blocks too, but only these files:
+An engine with an MP server has own_blocks and hold-adapters too, but otherwise only these files:
 
     retrieves       gets a line for each load that is delayed
     hold            while it exists, the connector does not learn that a load has ended
-    awaiting-store  is created whenever kvctrl-lmcache makes a step wait for a store
     split-blocks    if it exists at the start, the attention backend supports only blocks of 32 tokens
 """
 
@@ -34,7 +34,6 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -211,12 +210,18 @@ def allow_held_retrieves() -> None:
     LMCacheMPWorkerAdapter.submit_retrieve_request = submit
 
 
-def watch_awaited_stores() -> None:
-    def sleep(seconds: float) -> None:
-        Path("awaiting-store").touch()
-        time.sleep(seconds)
+def allow_held_adapters() -> None:
+    from vllm.lora.worker_manager import WorkerLoRAManager
+    original = WorkerLoRAManager._load_adapter
 
-    importlib.import_module("kvctrl_lmcache._mp._pending_transfers").time = SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
+    def load(*args: Any) -> Any:
+        while Path("hold-adapters").exists():
+            Path("reading-adapter").touch()
+            time.sleep(0.02)
+        Path("reading-adapter").unlink(missing_ok=True)
+        return original(*args)
+
+    WorkerLoRAManager._load_adapter = load
 
 
 def split_blocks() -> None:
@@ -249,7 +254,7 @@ def register() -> None:
         allow_early_release()
         allow_short_loans()
         watch_handshakes()
-        watch_awaited_stores()
+        allow_held_adapters()
         if not os.environ.get("TEST_WITHOUT_SWITCHES"):
             plugin_switches.install()
 

@@ -1,7 +1,6 @@
 """Installs each repair at its moment, or stops the engine. Its wrappers notice those moments."""
 
 import contextlib
-import importlib.util
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -43,8 +42,10 @@ def reach(moments: When) -> None:
         return
     release = _upstream.installed()
     due = [repair for repair in REPAIRS if repair.when & moments and repair.is_for(release)]
+    patches = [patch for repair in due for patch in repair.patches]
     try:
-        patches = [patch for repair in due for patch in repair.patches if _check(patch, repair.when)]
+        for patch in patches:
+            patch.check()
     except (ImportError, AttributeError) as error:
         _refusals.refuse(f"the plugin cannot repair this engine, because LMCache or vLLM lacks something that it needs: {error}. "
                          f"Install the unmodified releases of LMCache {release.lmcache} and vLLM {release.vllm[0]}. {_refusals.UNINSTALL}")
@@ -55,17 +56,6 @@ def reach(moments: When) -> None:
     _reached |= moments
     if moments != When.LAUNCH:  # The API server does not import LMCache.
         _upstream.get("init_logger")(__package__).info("kvctrl-lmcache %s is active", __version__)
-
-
-def _check(patch: Require, when: When) -> bool:
-    """Reports whether the process has the patch's target. It raises an error if the process should, but does not."""
-    module = _upstream.module_of(patch.target)
-    if When.IF_IMPORTED in when and module not in sys.modules:
-        if importlib.util.find_spec(module) is None:
-            raise ModuleNotFoundError(f"No module named {module!r}")
-        return False
-    patch.check()
-    return True
 
 
 def create_in_process(original: Callable[..., None], *args: object, **kwargs: object) -> None:

@@ -41,10 +41,10 @@ if TYPE_CHECKING:
     from lmcache.integration.vllm.lmcache_mp_metadata import LMCacheMPConnectorMetadata as MPStepMetadata
     from lmcache.integration.vllm.lmcache_mp_metadata import LMCacheMPRequestMetadata as MPStore
     from lmcache.integration.vllm.lmcache_mp_metadata import LMCacheMPRequestTracker as MPTracker
+    from lmcache.integration.vllm.lmcache_mp_metadata import LMCacheMPWorkerMetadata as MPRankReport
     from lmcache.integration.vllm.vllm_multi_process_adapter import HeartbeatThread as MPHeartbeat
     from lmcache.integration.vllm.vllm_multi_process_adapter import LMCacheMPSchedulerAdapter as MPSchedulerAdapter
     from lmcache.integration.vllm.vllm_multi_process_adapter import LMCacheMPWorkerAdapter as MPWorkerAdapter
-    from lmcache.integration.vllm.vllm_multi_process_adapter import LoadStoreOp as MPOperation
     from lmcache.utils import CacheEngineKey as Key
     from lmcache.v1.memory_management import MemoryObj as Entry
     from lmcache.v1.multiprocess.futures import MessagingFuture as MPFuture
@@ -62,11 +62,13 @@ if TYPE_CHECKING:
     from vllm.forward_context import ForwardContext
     from vllm.lora.request import LoRARequest as Adapter
     from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.kv_cache_manager import KVCacheManager as BlockManager
     from vllm.v1.core.kv_cache_utils import KVCacheBlock as Block
     from vllm.v1.core.sched.output import NewRequestData as NewRequest
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.core.sched.scheduler import Scheduler
     from vllm.v1.engine.core import EngineCore
+    from vllm.v1.engine.core import EngineCoreProc as EngineProcess
     from vllm.v1.engine.core_client import InprocClient as EmbeddingClient
     from vllm.v1.executor.abstract import Executor
     from vllm.v1.kv_cache_interface import KVCacheConfig as CacheLayout

@@ -26,7 +26,6 @@ class When(enum.Flag):
     # The moments above then only require its target.
     EARLY = enum.auto()
     ANY_RELEASE = enum.auto()  # With EARLY: even if the installed LMCache is not supported.
-    IF_IMPORTED = enum.auto()  # Only in the processes that have imported its target. The others require only that its module exists.
 
 
 def resolve(name: str, release: _upstream.Release | None = None) -> Any:

@@ -111,14 +111,16 @@ NAMES = {
     "get_hf_file_to_dict": "vllm.transformers_utils.repo_utils:get_hf_file_to_dict",
     "get_ip": "vllm.utils.network_utils:get_ip",
     "BlockPool": "vllm.v1.core.block_pool:BlockPool",
+    "KVCacheManager": "vllm.v1.core.kv_cache_manager:KVCacheManager",
     "CachedRequestData": "vllm.v1.core.sched.output:CachedRequestData",
     "Scheduler": "vllm.v1.core.sched.scheduler:Scheduler",
+    "EngineCoreRequestType": "vllm.v1.engine:EngineCoreRequestType",
     "EngineCore": "vllm.v1.engine.core:EngineCore",
+    "EngineCoreProc": "vllm.v1.engine.core:EngineCoreProc",
     "InprocClient": "vllm.v1.engine.core_client:InprocClient",
     "engine_utils": "vllm.v1.engine.utils:",
     "Executor": "vllm.v1.executor.abstract:Executor",
     "KVCacheGroupSpec": "vllm.v1.kv_cache_interface:KVCacheGroupSpec",
-    "GPUModelRunner": "vllm.v1.worker.gpu.model_runner:GPUModelRunner",  # the V2 model runner
     # NIXL
     "nixlBind": "nixl._api:nixlBind",
 }

@@ -74,7 +74,7 @@ def _of_rank(name: str, ranks: Any) -> str:
 
 
 def _on_server(name: str, position: int, servers: int) -> str:
-    """The first of several servers needs a new name too, because the plugin of 0.16 has stored every rank under the engine's."""
+    """The first of several servers needs a new name too, because a store can still have chunks of any rank under the engine's."""
     if servers == 1:
         return name
     model, _, digits = name.rpartition(MARKER)

@@ -1,15 +1,13 @@
 """Finds out when an MP server can no longer run the transfers whose responses are lost.
 
-A broken connection proves nothing, because a stalled server resumes the work that it has accepted. There are two proofs:
-
-1. The server responds to a later request. After a restart, the new server does.
-2. Its machine keeps refusing connections to its port. A proxy accepts them, so a dead server behind one stalls its engines until it is back.
+A broken connection proves nothing, because a stalled server resumes the work that it has accepted. Nor does a closed port, which may be
+a Service's, a proxy's, or that of a server that is still shutting down. The only proof is a response: the server's to a later request,
+or one that only another process can give, such as a refusal of the engine's key or a greeting in the other transport.
 """
 
 import contextlib
-import errno
 import logging
-import math
+import re
 import socket
 import threading
 import time
@@ -20,11 +18,19 @@ from .._lmcache import MPFuture, MPWorkerAdapter
 from . import _recovery
 
 PROBE_SECONDS = 0.5
+RESEND_SECONDS = 2.0
 RETRY_SECONDS = 10.0
 SWEEP_CONNECTIONS = 48  # a multiple of the usual values of --max-gpu-workers, so later connections get the same threads as without them
 SWEEP_SECONDS = 60.0
 _NO_INSTANCE = 0  # A rank's ID is a random number of 63 bits.
-_RECEIVE_ERRORS = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}  # IP_RECVERR and IPV6_RECVERR
+SETTLE_SECONDS = 2.0  # for the GPU to run the copies that a server has queued
+
+# The errors of gRPC that come from a server. The others can also be the client's or a proxy's, as can any that stands for an HTTP status.
+_SERVER_ERROR = re.compile(r"\b(UNAUTHENTICATED|UNIMPLEMENTED|INVALID_ARGUMENT|FAILED_PRECONDITION|NOT_FOUND|Exception (calling|deserializing))\b")
+_HTTP_ERROR = "Received http2 header with status"
+
+# What a server sends first: the signature of ZMTP, or the header of HTTP/2's SETTINGS frame.
+_ZMQ_GREETING, _GRPC_GREETING = re.compile(rb"\xff.{8}\x7f", re.DOTALL), re.compile(rb"\x00\x00.\x04\x00{5}", re.DOTALL)
 
 _logger = logging.getLogger(__package__)
 
@@ -38,7 +44,7 @@ def watch(adapter: MPWorkerAdapter) -> threading.Event:
             try:
                 wait_for_proof(adapter)
                 has_ended.set()
-            except Exception:  # such as a lack of file descriptors. Without this thread, the engine would wait forever.
+            except Exception:  # such as a lack of file descriptors. Without this thread, the engine would never get its blocks back.
                 _logger.exception("kvctrl-lmcache cannot ask the MP server about its transfers, and tries again")
                 time.sleep(RETRY_SECONDS)
 
@@ -47,23 +53,20 @@ def watch(adapter: MPWorkerAdapter) -> threading.Event:
 
 
 def wait_for_proof(adapter: MPWorkerAdapter) -> None:
-    while _responds(adapter):
-        if not _recovery.uses_zmq(adapter) or all_threads_respond(adapter):
-            time.sleep(_recovery.SETTLE_SECONDS)  # The GPU still has to run the copies that the server has queued.
-            return
+    while _responds(adapter) and _recovery.uses_zmq(adapter) and not all_threads_respond(adapter):
+        pass
+    time.sleep(SETTLE_SECONDS)
 
 
 def _responds(adapter: MPWorkerAdapter) -> bool:
-    """Waits until the server has responded to a barrier, or returns False if it is gone."""
-    sent, barrier, refused_since = time.monotonic(), send_barrier(adapter), math.inf
+    """Waits until the server has responded to a barrier, or returns False if its successor cannot understand one."""
+    sent, barrier = time.monotonic(), send_barrier(adapter)
     while not _is_answered(adapter, barrier):
-        now = time.monotonic()
-        refused_since = min(refused_since, now) if refuses_connections(adapter.kvctrl_server_url) else math.inf
-        if now >= refused_since + _recovery.SETTLE_SECONDS:  # A proxy that restarts refuses them for a moment.
+        if has_other_transport(adapter):
             return False
         may_be_lost = barrier.query() or _recovery.last_break(adapter) >= sent
-        if may_be_lost and now >= sent + _recovery.SETTLE_SECONDS and not _is_answered(adapter, barrier):
-            sent, barrier = now, send_barrier(adapter)
+        if may_be_lost and time.monotonic() >= sent + RESEND_SECONDS and not _is_answered(adapter, barrier):
+            sent, barrier = time.monotonic(), send_barrier(adapter)
         time.sleep(PROBE_SECONDS)
     return True
 
@@ -93,48 +96,24 @@ def send_barrier(adapter: MPWorkerAdapter, client: Any = None) -> MPFuture:
 
 
 def _is_answered(adapter: MPWorkerAdapter, barrier: MPFuture) -> bool:
-    """Only a server that has restarted in another transfer mode responds with an error. gRPC's other errors can come from a proxy."""
-    return bool(barrier.query()) and (barrier.exception_ is None or _recovery.uses_zmq(adapter) or "UNIMPLEMENTED" in str(barrier.exception_))
-
-
-def refuses_connections(url: str) -> bool:
-    """Reports whether nothing listens at a server's address."""
-    target = urlsplit(url)
-    if target.scheme in ("ipc", "grpc+unix"):
-        root = "/" if target.scheme == "grpc+unix" and target.netloc else ""
-        path = root + target.netloc + target.path
-        return _is_refused(socket.AF_UNIX, "\0" + path[1:] if path.startswith("@") else path) is True
-    try:
-        addresses = socket.getaddrinfo(target.hostname, target.port, type=socket.SOCK_STREAM)
-    except (OSError, ValueError):
+    """A server responds with an error only if it has restarted with another key, version or transfer mode."""
+    if not barrier.query():
         return False
-    return {_is_refused(family, address) for family, _, _, _, address in addresses} - {None} == {True}
+    error = str(barrier.exception_)
+    return barrier.exception_ is None or _recovery.uses_zmq(adapter) or (bool(_SERVER_ERROR.search(error)) and _HTTP_ERROR not in error)
 
 
-def _is_refused(family: socket.AddressFamily, address: str | tuple[object, ...]) -> bool | None:
-    """Returns None if the machine cannot use this kind of address, as with ::1 in many containers."""
+def has_other_transport(adapter: MPWorkerAdapter) -> bool:
+    """Reports whether a server with the other transport has taken the address, as after an upgrade to LMCache 0.6.0.
+
+    It sends nothing, because a service mesh would answer a greeting of HTTP/2 itself.
+    """
+    address = urlsplit(adapter.kvctrl_server_url)
+    if address.scheme not in ("tcp", "grpc") or not address.port:
+        return False
     try:
-        probe = socket.socket(family)
-    except OSError:
-        return None
-    with probe:
-        probe.settimeout(PROBE_SECONDS)
-        try:
-            if family in _RECEIVE_ERRORS:
-                probe.setsockopt(*_RECEIVE_ERRORS[family], 1)
-            probe.connect(address)
-        except (ConnectionRefusedError, FileNotFoundError):
-            return family == socket.AF_UNIX or not _has_icmp_error(probe)
-        except OSError as error:
-            return None if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) else False
-    return False
-
-
-def _has_icmp_error(probe: socket.socket) -> bool:
-    """A closed port resets the connection. ICMP comes from a firewall, as for a Kubernetes Service whose stalled server is not ready."""
-    probe.setblocking(False)
-    try:
-        probe.recvmsg(0, 0, socket.MSG_ERRQUEUE)
+        with socket.create_connection((address.hostname, address.port), PROBE_SECONDS) as connection:
+            greeting = connection.recv(10)
     except OSError:
         return False
-    return True
+    return bool((_GRPC_GREETING if _recovery.uses_zmq(adapter) else _ZMQ_GREETING).match(greeting))

@@ -1,30 +1,19 @@
-"""Keeps a step from reusing the blocks that the MP server may still read or write.
+"""Follows a rank's stores and loads, and tells the scheduler which steps' transfers have ended. See _held_blocks for its part.
 
-The server copies in the background, and nothing can cancel a copy. LMCache's connector protects the blocks only until their request
-ends or is preempted, and only while the server answers its heartbeats. But vLLM also frees blocks while a request runs: those behind a
-sliding window, and Mamba's earlier states. And a server that has stalled resumes its work, so it would store one tenant's KV cache as
-another's prompt, or load a prompt into another tenant's blocks.
-
-The scheduler therefore tells the ranks which blocks it has allocated for a step, and a rank first waits for the transfers that use any
-of them. All other steps overlap with the transfers. The wait has no deadline. It ends only when the server has finished the transfer,
-has dropped it, or is gone. See _outages for the proof of that.
+A transfer has no deadline. It ends only when the server has finished it, has dropped it, or has been replaced. _outages finds the proof
+for a transfer whose response is lost.
 """
 
 import logging
-import math
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
-from itertools import chain
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
-from .. import _new_blocks
-from .._lmcache import MPConnector, MPFuture, MPOperation, MPStepMetadata, MPTransferContext, MPWorkerAdapter, SchedulerOutput
+from .._lmcache import MPConnector, MPFuture, MPRankReport, MPStepMetadata, MPTransferContext, MPWorkerAdapter
 from . import _outages, _recovery
 
 SLOW_SECONDS = 5  # A transfer normally takes less than a second.
-REMINDER_SECONDS = 60
-_POLL_SECONDS = 0.001  # A future's own wait cannot be interrupted once the copy has begun.
 
 _logger = logging.getLogger(__package__)
 
@@ -52,55 +41,73 @@ class _Response:
         return (b"", False) if self.is_given_up else self._future.result(timeout)
 
 
-@dataclass(eq=False)
+@dataclass
 class _Transfer:
-    adapter: MPWorkerAdapter
+    step: str
     future: MPFuture
     response: _Response | None  # None if the rank copies the blocks itself
-    blocks: frozenset[int]
     began: float
     barrier: MPFuture | None = None  # a later request on the same connection
     outage: threading.Event | None = None  # once the response may be lost; see _outages.watch
-    abandon_at: float = math.inf  # only if the rank copies the blocks itself
 
 
-_transfers: list[_Transfer] = []  # in a rank, on the thread that runs the model
+@dataclass
+class _Rank:
+    """Only the thread that runs the model uses it."""
+
+    step: str = ""  # the name of the current step, if that has transfers
+    unreported: set[str] = field(default_factory=set)  # the earlier steps with transfers
+    transfers: list[_Transfer] = field(default_factory=list)
 
 
-def build_connector_meta(original: Callable[..., MPStepMetadata], connector: MPConnector, output: SchedulerOutput) -> MPStepMetadata:
-    metadata = original(connector, output)
-    _new_blocks.announce(connector, metadata)
-    return metadata
+def _rank_of(adapter: MPWorkerAdapter) -> _Rank:
+    if (rank := vars(adapter).get("kvctrl_rank")) is None:
+        rank = adapter.kvctrl_rank = _Rank()
+    return rank
 
 
-def submit_store_request(original: Callable[..., None], adapter: MPWorkerAdapter, request_id: str, op: MPOperation, *args: object,
-                         **kwargs: object) -> None:
+def handle_preemptions(original: Callable[..., None], connector: MPConnector, metadata: MPStepMetadata) -> None:
+    """vLLM calls this first in each step. Only now is it certain that the previous one has submitted all its transfers."""
+    rank = _rank_of(connector.worker_adapter)
+    if rank.step:
+        rank.unreported.add(rank.step)
+    rank.step = getattr(metadata, "kvctrl_step", "")
+    original(connector, metadata)
+
+
+def submit_store_request(original: Callable[..., None], adapter: MPWorkerAdapter, request_id: str, *args: object, **kwargs: object) -> None:
     """Records each store. The adapter itself remembers only a request's last one."""
     previous, began = adapter.store_futures.get(request_id), time.monotonic()
-    original(adapter, request_id, op, *args, **kwargs)
+    original(adapter, request_id, *args, **kwargs)
     if (future := adapter.store_futures.get(request_id)) is not None and future is not previous:
-        _record(adapter, future, chain.from_iterable(op.block_ids), began)
+        _record(adapter, future, began)
 
 
 def submit_retrieve_request(original: Callable[..., None], adapter: MPWorkerAdapter, request_id: str, *args: object, **kwargs: object) -> None:
     began = time.monotonic()
     original(adapter, request_id, *args, **kwargs)
     if load := adapter.retrieve_futures.get(request_id):
-        future, blocks = load
-        _record(adapter, future, blocks, began)
+        _record(adapter, load[0], began)
 
 
-def _record(adapter: MPWorkerAdapter, future: MPFuture, blocks: Iterable[int], began: float) -> None:
+def _record(adapter: MPWorkerAdapter, future: MPFuture, began: float) -> None:
     response = None
     if hasattr(future, "raw_future_"):
         future.raw_future_ = response = _Response(future.raw_future_)
-    _transfers.append(_Transfer(adapter, future, response, frozenset(blocks), began))
+    rank = _rank_of(adapter)
+    rank.transfers.append(_Transfer(rank.step, future, response, began))
 
 
-def handle_preemptions(original: Callable[..., None], connector: MPConnector, metadata: MPStepMetadata) -> None:
-    """vLLM calls this once in each step."""
-    _follow(_transfers)
-    _new_blocks.handle_preemptions(wait_for_transfers, original, connector, metadata)
+def build_connector_worker_meta(new_report: type[MPRankReport], original: Callable[..., MPRankReport | None],
+                                connector: MPConnector) -> MPRankReport | None:
+    """Reports the steps whose transfers have ended, in a field that LMCache adds up for all ranks."""
+    report, rank = original(connector), _rank_of(connector.worker_adapter)
+    _follow(connector.worker_adapter, rank.transfers)
+    if ended := rank.unreported - {transfer.step for transfer in rank.transfers}:
+        rank.unreported -= ended
+        report = report or new_report(completed_store_requests={})
+        report.completed_store_requests |= dict.fromkeys(ended, 1)
+    return report
 
 
 def flush_inflight_stores(_original: object, _context: MPTransferContext) -> None:
@@ -110,65 +117,36 @@ def flush_inflight_stores(_original: object, _context: MPTransferContext) -> Non
     """
 
 
-def wait_for_transfers(blocks: Collection[int]) -> None:
-    """Returns when no transfer uses these blocks."""
-    awaited = [transfer for transfer in _transfers if not transfer.blocks.isdisjoint(blocks)]
-    began = time.monotonic()
-    warn_at = began + SLOW_SECONDS
-    has_warned = False
-    while awaited := _follow(awaited):
-        if (now := time.monotonic()) >= warn_at:
-            _logger.warning("kvctrl-lmcache: the engine has waited %d s for its MP server, which may still copy the blocks that the next "
-                            "step needs. It continues when the server responds or its port is closed, so restart the server if it hangs, "
-                            "or has died behind a proxy", now - began)
-            warn_at, has_warned = now + REMINDER_SECONDS, True
-        time.sleep(_POLL_SECONDS)
-    if has_warned:
-        _logger.warning("kvctrl-lmcache: the engine continues after waiting %d s for its MP server", time.monotonic() - began)
-
-
-def _follow(transfers: list[_Transfer]) -> list[_Transfer]:
-    """Forgets those of the transfers that have ended, and returns the others. Each query can be a read from the GPU."""
-    now = time.monotonic()
-    if ended := {transfer for transfer in transfers if _has_ended(transfer, now)}:
-        _transfers[:] = [transfer for transfer in _transfers if transfer not in ended]
-    running = [transfer for transfer in transfers if transfer not in ended]
-    for transfer in running:
+def _follow(adapter: MPWorkerAdapter, transfers: list[_Transfer]) -> None:
+    """Removes the transfers that have ended, and asks the server about those that may never end."""
+    transfers[:] = [transfer for transfer in transfers if not _has_ended(adapter, transfer)]
+    outage = barrier = None
+    for transfer in transfers:
         if transfer.response is None or transfer.outage:
             continue
-        if _is_cut_off(transfer) or transfer.response.has_error():
-            outage = _outages.watch(transfer.adapter)
-            for other in _transfers:
-                if other is transfer or (other.adapter is transfer.adapter and not other.outage and _is_cut_off(other)):
-                    other.outage = outage
-        elif not transfer.barrier and now >= transfer.began + SLOW_SECONDS and _may_be_dropped(transfer):
-            barrier = _outages.send_barrier(transfer.adapter)
-            for other in _transfers:
-                if other.adapter is transfer.adapter and not other.barrier:
-                    other.barrier = barrier
-    return running
+        if _is_cut_off(adapter, transfer) or transfer.response.has_error():
+            transfer.outage = outage = outage or _outages.watch(adapter)
+        elif not transfer.barrier and (barrier or time.monotonic() >= transfer.began + SLOW_SECONDS) and _may_be_dropped(adapter, transfer):
+            transfer.barrier = barrier = barrier or _outages.send_barrier(adapter)
 
 
-def _has_ended(transfer: _Transfer, now: float) -> bool:
-    if transfer.response is None:  # The server never touches the blocks.
-        if _is_cut_off(transfer):
-            transfer.abandon_at = min(transfer.abandon_at, now + _recovery.SETTLE_SECONDS)
-        if now >= transfer.abandon_at:
-            return True
-    elif transfer.outage:
+def _has_ended(adapter: MPWorkerAdapter, transfer: _Transfer) -> bool:
+    if transfer.response is None:  # The server never touches the blocks, and LMCache's timeouts end the rank's own copy.
+        return not _recovery.is_pending(transfer.future)
+    if transfer.outage:
         if transfer.outage.is_set():
             transfer.response.is_given_up = not transfer.response.query()
             return True
-    elif transfer.barrier and transfer.barrier.query() and _may_be_dropped(transfer) and not _is_cut_off(transfer):
+    elif transfer.barrier and transfer.barrier.query() and _may_be_dropped(adapter, transfer) and not _is_cut_off(adapter, transfer):
         _logger.warning("kvctrl-lmcache: the MP server has dropped a store or a load. Its log has the reason")
         transfer.response.is_given_up = True
     return not _recovery.is_pending(transfer.future)
 
 
-def _is_cut_off(transfer: _Transfer) -> bool:
-    return _recovery.last_break(transfer.adapter) >= transfer.began
+def _is_cut_off(adapter: MPWorkerAdapter, transfer: _Transfer) -> bool:
+    return _recovery.last_break(adapter) >= transfer.began
 
 
-def _may_be_dropped(transfer: _Transfer) -> bool:
+def _may_be_dropped(adapter: MPWorkerAdapter, transfer: _Transfer) -> bool:
     """Over ZMQ, the server never responds to a transfer that has raised an exception. A barrier tells that from a slow one."""
-    return transfer.response is not None and _recovery.uses_zmq(transfer.adapter) and not transfer.response.query()
+    return transfer.response is not None and _recovery.uses_zmq(adapter) and not transfer.response.query()

@@ -4,7 +4,7 @@ LMCache recovers only after a heartbeat has failed. None fails if the server is 
 the engine before its first request, which starts the heartbeats. Two more events therefore start that recovery:
 
 1. The connection breaks. That counts as a failed heartbeat, so LMCache also gives up the lookups and transfers that it has lost.
-   A rank first gives its transfers time to end. _pending_transfers protects the blocks of those that do not.
+   _held_blocks protects the blocks of those transfers.
 2. The server refuses a transfer, as after it has dropped an idle engine. The next heartbeat then registers the engine. The
    server still counts as healthy, because LMCache would otherwise free blocks that other transfers may still be using.
 """
@@ -18,9 +18,6 @@ from enum import Enum
 from weakref import WeakKeyDictionary, WeakSet
 
 from .._lmcache import MPFuture, MPHeartbeat, MPSchedulerAdapter, MPTransferContext, MPWorkerAdapter
-
-SETTLE_SECONDS = 2.0  # A transfer normally takes less than a second.
-_POLL_SECONDS = 0.001
 
 _logger = logging.getLogger(__package__)
 _health: WeakKeyDictionary[object, threading.Event] = WeakKeyDictionary()  # by connection; set while its server is healthy
@@ -69,7 +66,8 @@ def cancel_streams(original: Callable[..., None], connection: object) -> None:
 
 
 def _record_break(health: threading.Event) -> None:
-    _logger.warning("kvctrl-lmcache: the connection to the MP server has broken, so requests bypass it until it answers a heartbeat")
+    if health.is_set():  # A proxy, or a server with the other transport, breaks each new connection too.
+        _logger.warning("kvctrl-lmcache: the connection to the MP server has broken, so requests bypass it until it answers a heartbeat")
     _unsettled.add(health)
     health.clear()
     _last_breaks[health] = time.monotonic()  # No transfer begins after this time.
@@ -95,22 +93,13 @@ def check_transfers(original: Callable[..., object], adapter: MPWorkerAdapter, *
     transfers = [*adapter.store_futures.values(), *(future for future, _ in adapter.retrieve_futures.values())]
     if adapter._health_event in _unsettled:
         _unsettled.discard(adapter._health_event)
-        _settle(adapter, transfers)
+        if any(map(is_pending, transfers)):  # They may be lost, and LMCache gives them up only while the server is unhealthy.
+            adapter._health_event.clear()
         adapter._ensure_heartbeat_started()  # Otherwise, the rank would recover only after its first load has failed.
     finished = original(adapter, *args, **kwargs)
     if adapter._heartbeat and any(map(_was_refused, transfers)):
         _refused.add(adapter._heartbeat)
     return finished
-
-
-def _settle(adapter: MPWorkerAdapter, transfers: list[MPFuture]) -> None:
-    """Waits for the transfers. If some remain, they are lost, and LMCache gives them up only while the server is unhealthy."""
-    deadline = time.monotonic() + SETTLE_SECONDS
-    while any(map(is_pending, transfers)):
-        if time.monotonic() >= deadline:
-            adapter._health_event.clear()
-            return
-        time.sleep(_POLL_SECONDS)
 
 
 def is_pending(transfer: MPFuture) -> bool:
