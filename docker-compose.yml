@@ -13,7 +13,7 @@
 x-replica: &replica
   image: kvctrld
   restart: unless-stopped
-  # A graceful shutdown finishes in-flight requests and transfers leadership; it takes less than 28 s.
+  # A graceful shutdown finishes in-flight requests and transfers leadership; it takes less than 29 s.
   stop_grace_period: 30s
   # This is a liveness check. The proxy has its own checks, and avoids a partitioned replica.
   healthcheck:

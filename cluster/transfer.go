@@ -48,10 +48,11 @@ func (n *Node) Transfer(ctx context.Context, nodeID string) error {
 }
 
 const (
-	// pauseTimeout limits how long a planned transfer waits for running commands.
+	// pauseTimeout is how long a planned transfer waits for slow commands.
 	pauseTimeout = 5 * time.Second
-	// transferReserve is the part of the caller's time that this wait leaves for the transfer itself.
-	transferReserve = 3 * time.Second
+	// transferReserve is the part of the caller's time that this wait leaves for the last short commands, and for the
+	// transfer itself.
+	transferReserve = maxPauseOverrun + 2500*time.Millisecond
 )
 
 // transferGracefully pauses the leader tasks, and then transfers leadership.

@@ -47,20 +47,22 @@ func TestTransfer_OnlyToVoters(t *testing.T) {
 	})
 }
 
-// recordedPause is the Pause of a task whose work ends at idleAt.
+// recordedPause is the Pause of a task whose long work ends at idleAt.
 type recordedPause struct {
-	idleAt                 time.Time
+	idleAt, deadline       time.Time
 	drained, held, resumed time.Time
 }
 
 func (p *recordedPause) Drain(ctx context.Context) {
 	p.drained = time.Now()
-	backoff.Sleep(ctx, time.Until(p.idleAt))
+	backoff.Sleep(ctx, min(time.Until(p.idleAt), time.Until(p.deadline)))
 }
 
-func (p *recordedPause) Hold(ctx context.Context) bool {
-	p.held = time.Now()
-	return backoff.Sleep(ctx, time.Until(p.idleAt))
+func (p *recordedPause) Hold(context.Context) OpenWork {
+	if p.held = time.Now(); p.held.Before(p.idleAt) {
+		return LongWork
+	}
+	return NoWork
 }
 
 func (p *recordedPause) Resume() { p.resumed = time.Now() }
@@ -75,7 +77,7 @@ func TestTransfer_PausesAllTasksAtOnce(t *testing.T) {
 				o.LeaderTasks = append(o.LeaderTasks, LeaderTask{
 					Name:  "commands",
 					Run:   func(ctx context.Context, _ uint64) error { <-ctx.Done(); return nil },
-					Pause: func(time.Time) Pause { return p },
+					Pause: func(deadline time.Time) Pause { p.deadline = deadline; return p },
 				})
 			}
 		}})

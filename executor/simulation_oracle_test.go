@@ -86,7 +86,7 @@ var expectedCoverage = []string{
 	"a move gives way to the clear of a prompt", "a move gives way to another move",
 	"outcome: engine_serving", "a serving source keeps the prompt", "a command waits until its engine is idle",
 	"a late request is rejected", "a command ends its prompt's pin", "a command spares another pin",
-	"a command passes a slow engine during a shutdown",
+	"a command passes a slow engine during a shutdown", "a short command prolongs a shutdown",
 }
 
 // oracle judges a finished simulation.
@@ -112,6 +112,7 @@ func (s *simulation) judge() *oracle {
 		o.checkMovesDuringClear(c)
 		o.checkIsolation(c)
 		o.checkShutdowns(c)
+		o.checkHandover(c)
 		o.checkProgress(c)
 		o.checkServing(c)
 		o.checkPins(c)

@@ -44,7 +44,7 @@ type simulation struct {
 	commandOf map[*request]*simCommand // without health checks
 	statuses  []statusSample
 	elections []interval // the times without a leader
-	shutdowns []interval // the times in which a leader prepared to hand over
+	shutdowns []shutdown
 	trace     []traceLine
 }
 
@@ -66,6 +66,7 @@ type conditions struct {
 	leaderChanges  bool
 	shortDeadlines bool
 	cutOffs        bool // a leader is cut off from the engines shortly before its term ends
+	scripts        bool // scripts send short commands while a leader shuts down
 	steadyTraffic  bool // the first engine has periods in which it keeps storing new prompts
 }
 
@@ -113,6 +114,9 @@ func (c conditions) reply(r *rank) time.Duration       { return c.draw(50*time.M
 func (c conditions) execution(r *rank, m lmcache.Message) time.Duration {
 	if _, isCheck := m.(*lmcache.HealthWorkerMsg); isCheck {
 		return c.draw(3*time.Millisecond, r.port)
+	}
+	if isFromScript(m) {
+		return c.draw(c.scriptPace(), r.port)
 	}
 	if c.slowWork > 0 && c.oneIn(5, "slow", r.port) {
 		return c.draw(c.slowWork, r.port)
@@ -200,6 +204,7 @@ func drawConditions(r *rand.Rand, seed uint64) conditions {
 		shortDeadlines: r.IntN(3) == 0,
 	}
 	c.cutOffs = c.leaderChanges && c.oneIn(2, "cut off")
+	c.scripts = c.leaderChanges && !c.cutOffs && !c.oneIn(3, "scripts")
 	c.steadyTraffic = c.oneIn(4, "traffic")
 	if r.IntN(6) == 0 {
 		from := time.Now().Add(time.Duration(r.IntN(30)) * time.Second)
@@ -249,7 +254,7 @@ func simulate(t *testing.T, seed uint64) *simulation {
 		repeat(15*time.Second, func(r *rand.Rand) {
 			resume := func() {}
 			if !s.cutOffs && !s.oneIn(4, "crash") {
-				resume = s.prepareShutdown(5 * time.Second)
+				resume = s.prepareShutdown(5*time.Second, &others)
 			}
 			began := time.Now()
 			if s.cutOffs {
@@ -497,13 +502,7 @@ func (s *simulation) runClient(r *rand.Rand) {
 func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *simCommand {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	prompt[tagIndex] = int64(len(s.commands))
-	c := &simCommand{Command: Command{
-		EventID: fmt.Sprintf("#%03d", len(s.commands)), Source: cpuOf(source.name),
-		Tokens: new(lmcache.TokensOf(prompt...)),
-	}}
-	c.keys = s.keys(*c.Tokens)
-	s.commands = append(s.commands, c)
+	c := s.addCommand(source, prompt)
 	if s.shortDeadlines && r.IntN(4) == 0 {
 		c.Deadline = oneOf(r, 30*time.Millisecond, 2*time.Second, 10*time.Second)
 	}
@@ -529,8 +528,19 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 			c.Source.Location = disk
 		}
 	}
-	c.submitted = time.Now()
 	s.logf("%s is submitted", c)
+	return c
+}
+
+// addCommand records a command whose kind has yet to be set.
+func (s *simulation) addCommand(source *engine, prompt []int64) *simCommand {
+	prompt[tagIndex] = int64(len(s.commands))
+	c := &simCommand{submitted: time.Now(), Command: Command{
+		EventID: fmt.Sprintf("#%03d", len(s.commands)), Source: cpuOf(source.name),
+		Tokens: new(lmcache.TokensOf(prompt...)),
+	}}
+	c.keys = s.keys(*c.Tokens)
+	s.commands = append(s.commands, c)
 	return c
 }
 

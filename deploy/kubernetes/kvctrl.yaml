@@ -60,7 +60,7 @@ spec:
     # lmcache-operator/network-policy.yaml selects the pods by app.kubernetes.io/name.
     metadata: {labels: {app: kvctrl, app.kubernetes.io/name: kvctrl}}
     spec:
-      # A graceful shutdown starts after the preStop delay and takes at most 28 s.
+      # A graceful shutdown starts after the preStop delay and takes at most 29 s.
       terminationGracePeriodSeconds: 35
       securityContext:
         runAsNonRoot: true

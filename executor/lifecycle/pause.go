@@ -19,6 +19,8 @@ const (
 	// maxHeld limits the commands that are held for members that may hang. Each occupies one of a follower's 256
 	// connections to the leader, which the other members need too.
 	maxHeld = 128
+	// shortCommand is the longest command that a planned change never interrupts.
+	shortCommand = time.Second
 )
 
 // pause implements cluster.Pause. Runner.mu guards it.
@@ -33,16 +35,19 @@ type pause struct {
 
 // pausedMember is what a pause knows of an engine or MP server.
 type pausedMember struct {
-	awaited int
-	// outlastedHold keeps a member whose commands never end within a Hold from prolonging the pause.
-	outlastedHold bool
+	awaited   int
+	busySince time.Time // when the oldest of those was accepted
+	// heldUntil keeps a slow member from beginning another command between the end of a drain and the hold.
+	heldUntil     time.Time
 	hasProgressed bool // One of its commands has ended during the pause.
+	isCrowded     bool // A command is held until its queue is shorter.
 	longest       map[registry.CommandKind]time.Duration
 }
 
 // Pause is the Pause of a cluster.LeaderTask.
 func (r *Runner) Pause(deadline time.Time) cluster.Pause {
-	p := &pause{runner: r, deadline: deadline, members: map[string]*pausedMember{}}
+	p := &pause{runner: r, deadline: deadline, awaited: map[*Execution]bool{},
+		members: map[string]*pausedMember{}}
 	for ev := range r.opts.Registry().FinishedSince(registry.Micros(r.opts.Now().Add(-paceHistory).UnixMicro())) {
 		p.recordPace(ev)
 	}
@@ -71,27 +76,42 @@ func (p *pause) Drain(ctx context.Context) {
 	r := p.runner
 	r.mu.Lock()
 	open := slices.Collect(maps.Values(r.executions))
-	p.awaited = make(map[*Execution]bool, len(open))
 	for _, e := range open {
+		if p.awaited[e] {
+			continue
+		}
 		p.awaited[e] = true
 		m := p.member(e.job.Source.Instance)
+		if m.awaited == 0 || e.began.Before(m.busySince) {
+			m.busySince = e.began
+		}
 		m.awaited++
-		m.outlastedHold = m.outlastedHold || p.holdsAll
 	}
 	p.holdsAll = false
 	r.wakeHeld()
 	r.mu.Unlock()
-	awaitEnds(ctx, open)
+	awaitEnds(ctx, open, p.deadline)
 }
 
 // Hold implements cluster.Pause.
-func (p *pause) Hold(ctx context.Context) bool {
+func (p *pause) Hold(ctx context.Context) cluster.OpenWork {
 	r := p.runner
 	r.mu.Lock()
 	p.holdsAll = true
 	open := slices.Collect(maps.Values(r.executions))
 	r.mu.Unlock()
-	return awaitEnds(ctx, open)
+	awaitEnds(ctx, open, time.Time{})
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	left := cluster.NoWork
+	for _, e := range r.executions {
+		if time.Now().Before(e.graceEnds) {
+			return cluster.NewWork
+		}
+		left = cluster.LongWork
+	}
+	return left
 }
 
 // Resume implements cluster.Pause.
@@ -103,28 +123,53 @@ func (p *pause) Resume() {
 	r.wakeHeld()
 }
 
-// awaitEnds reports whether the commands have ended before ctx.
-func awaitEnds(ctx context.Context, commands []*Execution) bool {
+// awaitEnds waits until each command has ended, or has outlasted both the deadline and its grace time, or ctx ends.
+func awaitEnds(ctx context.Context, commands []*Execution, deadline time.Time) {
 	for _, e := range commands {
 		select {
 		case <-e.done:
+		case <-time.After(max(time.Until(deadline), time.Until(e.graceEnds))):
 		case <-ctx.Done():
-			return false
+			return
 		}
 	}
-	return true
+}
+
+// recordStart is called for each command that is accepted during the pause. One that had to be accepted for a member
+// that seems to hang gets no grace time, because a flood for that member would otherwise hold up all others.
+func (p *pause) recordStart(e *Execution) {
+	m := p.member(e.job.Source.Instance)
+	if m.awaited > 0 && p.overflows(m) && time.Since(m.busySince) > cluster.GraceTime {
+		e.graceEnds = e.began
+	}
 }
 
 // recordEnd is called for each command that ends during the pause.
 func (p *pause) recordEnd(e *Execution) {
+	r := p.runner
 	p.recordPace(e.event)
 	m := p.member(e.job.Source.Instance)
 	m.hasProgressed = true
-	if p.awaited[e] {
-		m.awaited--
-		if m.awaited == 0 {
-			p.runner.wakeHeld()
-		}
+	if m.isCrowded {
+		m.isCrowded = false
+		r.wakeHeld()
+	}
+	if !p.awaited[e] {
+		return
+	}
+	delete(p.awaited, e)
+	m.awaited--
+	switch {
+	case m.awaited > 0:
+	case time.Since(e.began) < cluster.BriefHold:
+		r.wakeHeld()
+	default:
+		m.heldUntil = time.Now().Add(cluster.BriefHold)
+		time.AfterFunc(cluster.BriefHold, func() {
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			r.wakeHeld()
+		})
 	}
 }
 
@@ -137,19 +182,32 @@ func (p *pause) holds(j Job) bool {
 	if j.Timeout > 0 && j.Timeout < remaining { // It could expire before there is another leader.
 		return false
 	}
-	var m pausedMember
-	if known := p.members[j.Source.Instance]; known != nil {
-		m = *known
-	}
-	if m.awaited > 0 || m.outlastedHold {
-		return m.hasProgressed || p.runner.held < maxHeld
-	}
-	if isQuick := j.Kind.IsRoutine() || j.priority() == erasesPrompt; isQuick {
-		return false
+	m := p.member(j.Source.Instance)
+	if m.awaited > 0 || time.Now().Before(m.heldUntil) {
+		return !p.overflows(m)
 	}
 	longest, isKnown := m.longest[j.Kind]
-	return !isKnown || 2*longest > remaining
+	if isQuick := j.Kind.IsRoutine() || j.priority() == erasesPrompt; !isQuick && (!isKnown || 2*longest > remaining) {
+		return true
+	}
+	q := p.runner.queues[j.Source.Instance]
+	if q == nil {
+		return false
+	}
+	// Short commands must not add up to a queue that outlasts the pause.
+	pace := shortCommand
+	if isKnown {
+		pace = min(pace, longest)
+	}
+	if time.Duration(len(q.entries)+1)*pace <= max(remaining, shortCommand) || p.overflows(m) {
+		return false
+	}
+	m.isCrowded = true
+	return true
 }
+
+// overflows reports whether no more commands may be held for a member.
+func (p *pause) overflows(m *pausedMember) bool { return !m.hasProgressed && p.runner.held >= maxHeld }
 
 // isHeld reports whether a pause holds a command back. The caller holds mu.
 func (r *Runner) isHeld(j Job) bool {

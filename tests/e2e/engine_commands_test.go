@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -69,6 +70,37 @@ func TestCommands_PlannedChangeOfLeader(t *testing.T) {
 		}
 		c.mustPost(followers[0], http.StatusOK, "/admin/"+change, map[string]string{"node_id": status.NodeID})
 		wantCLI(t, addr, 0, []string{"pinned 256", "not run again"}, pin...)
+	}
+}
+
+// A single replica has no successor, but lets a short command finish too, even if no client waits for it. This one
+// needs cache events after the signal.
+func TestCommands_RestartOfSingleReplica(t *testing.T) {
+	t.Parallel()
+	r := Start(t, Options{})
+	addr, peers := r.URL(""), new(simworker.Peers)
+	source := engine(t, r, simworker.Options{Instance: "a", Peers: peers, Plugin: pluginwire.Current})
+	engine(t, r, simworker.Options{Instance: "b", Peers: peers, Plugin: pluginwire.Current})
+	source.Store(prompt(0))
+	c := newClient(t, r)
+	c.found(t, prompt(0), "a")
+
+	source.Script("MoveWorkerMsg", simworker.Scripted{Delay: 100 * time.Millisecond})
+	began := time.Now()
+	status, answer, err := c.post("/move?wait=false", map[string]any{"event_id": "m1", "tokens": prompt(0),
+		"old_position": []string{"a", simworker.LocalCPU}, "new_position": []string{"b", simworker.LocalCPU}})
+	if err != nil || status != http.StatusAccepted {
+		t.Fatalf("move: got %d %s %v, want 202", status, answer, err)
+	}
+	if code := r.Terminate(); code != 0 {
+		t.Errorf("got the exit code %d, want 0", code)
+	}
+	took := time.Since(began)
+	r.Restart()
+	_, stdout, stderr := runCLI(t, addr, "events", "m1")
+	wasShort := took < time.Second // It may not be on a busy machine.
+	if wasShort && !strings.Contains(stdout, "done") {
+		t.Errorf("got %q and %q after a shutdown of %s, want a move that is done", stdout, stderr, took)
 	}
 }
 

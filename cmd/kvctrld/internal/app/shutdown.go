@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/parallel"
 )
 
 // MaxShutdownTime is the longest time that a graceful shutdown takes.
@@ -14,8 +16,8 @@ const MaxShutdownTime = max(transferTimeout, lameDuckTime) + rest.DefaultDrainTi
 	nodeCloseTimeout
 
 const (
-	// transferTimeout limits the leadership transfer, which gives running commands half of this time to finish.
-	transferTimeout = 6 * time.Second
+	// transferTimeout limits the leadership transfer, which gives slow commands 3 s of this time to finish.
+	transferTimeout = 8 * time.Second
 	// lameDuckTime is how long a replica keeps serving after its probes begin to fail. HAProxy takes up to 1.5 s to
 	// notice, and cannot repeat a command whose connection closes.
 	lameDuckTime = 2 * time.Second
@@ -30,6 +32,7 @@ func (p *process) withdraw() {
 	}
 	isOtherVoter := func(n cluster.NodeStatus) bool { return n.Voter && n.NodeID != p.node.NodeID() }
 	if !slices.ContainsFunc(p.node.Status().Nodes, isOtherVoter) {
+		p.finishCommands()
 		return
 	}
 	noticed := time.After(lameDuckTime)
@@ -37,6 +40,15 @@ func (p *process) withdraw() {
 		p.transferLeadership()
 	}
 	<-noticed
+}
+
+// finishCommands lets the short commands of a replica without a successor end, including those that no client waits
+// for. They may need cache events, so the workers' sockets stay open. The tasks are never resumed.
+func (p *process) finishCommands() {
+	ctx, cancel := context.WithTimeout(context.Background(), rest.DefaultDrainTimeout)
+	defer cancel()
+	parallel.Map(p.rest, func(s *replica.Server) error { return s.Close(ctx) }) // Serve returns the errors too.
+	cluster.PauseTasks(context.Background(), p.tasks, 0)
 }
 
 func (p *process) transferLeadership() {

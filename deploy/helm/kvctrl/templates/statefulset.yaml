@@ -30,7 +30,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      # A graceful shutdown starts after the preStop delay and takes at most 28 s.
+      # A graceful shutdown starts after the preStop delay and takes at most 29 s.
       terminationGracePeriodSeconds: {{ add $preStopDelay 30 }}
       serviceAccountName: {{ include "kvctrl.serviceAccountName" . | quote }}
       enableServiceLinks: false
