@@ -22,6 +22,8 @@ const (
 	maxReply = 1 << 20
 )
 
+var errNoHandshake = errors.New("the port accepts connections but does not speak ZeroMQ")
+
 // connection carries requests to a worker, one at a time. It connects when needed, and drops its socket after any
 // error, or if other requests may need it. The owner must call close or release.
 type connection struct {
@@ -150,7 +152,7 @@ func (c *connection) connect(ctx context.Context) error {
 	}
 	dialErr := <-probed
 	if err != nil {
-		return cmp.Or(dialErr, errors.New("the port accepts connections but does not speak ZeroMQ"))
+		return cmp.Or(dialErr, errNoHandshake)
 	}
 	return nil
 }

@@ -74,7 +74,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 			w = now
 		}
 	}
-	reply, err := e.askForHealth(ctx, w, idPrefix, noTerm)
+	reply, err := e.askForHealth(ctx, w, idPrefix, fenceOf(w, noTerm))
 	switch {
 	case errors.Is(err, errUnreachable):
 		return CodeNotReached, ""
@@ -98,9 +98,9 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo, idPrefix
 }
 
 func (e *Executor) askForHealth(ctx context.Context, w registry.WorkerInfo, idPrefix string,
-	term int64) ([]byte, error) {
+	fence lmcache.Fence) ([]byte, error) {
 	msg := &lmcache.HealthWorkerMsg{WorkerEventID: idPrefix + newWorkerEventID(w.Worker)}
 	conn := e.zmq.connectionTo(w.Address())
 	defer conn.close()
-	return e.ask(ctx, processOf(w), conn, payloadOf(msg, nil, fenceOf(w, term)))
+	return e.ask(ctx, processOf(w), conn, payloadOf(msg, nil, fence))
 }

@@ -170,7 +170,7 @@ func (e *Executor) attemptProbe(ctx context.Context, pr *probe) {
 			return e.opts.PeerResponds(ctx, *pr.worker.PeerInitURL, pr.addr)
 		}
 		// Any response will do. The term makes the plugin reject what an earlier leader may still have on its way.
-		_, err := e.askForHealth(ctx, pr.worker, "Check", e.term.Load())
+		_, err := e.askForHealth(ctx, pr.worker, "Check", fenceOf(pr.worker, e.term.Load()))
 		return err
 	})
 	var err error

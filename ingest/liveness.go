@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/cluster/clustertime"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/health/addresses"
 	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
@@ -45,6 +46,8 @@ type LivenessOptions struct {
 	PutBack      func([]registry.LastSeen)
 	// Probe is like Options.PeerResponds, and has the same default.
 	Probe func(ctx context.Context, url, command string) error
+	// Identify asks the process that greets at a worker's command address who it is: executor.Executor.Identify.
+	Identify func(context.Context, registry.WorkerInfo) addresses.Occupant
 	// Expired, if not nil, is called with the number of workers in each committed expiry: Server.CountExpired.
 	Expired func(workers int)
 
@@ -55,7 +58,7 @@ type LivenessOptions struct {
 	// shorter than Interval, it replaces Interval.
 	HealthCheckInterval time.Duration
 	// WorkerTimeout is LMCache's lmcache_worker_timeout. Default 300s. Unlike in LMCache, it counts from the last
-	// message of any kind, and the worker's ports must not respond for that long either.
+	// message of any kind, and the worker must not respond to probes for that long either.
 	WorkerTimeout time.Duration
 	// SyncTimeout is LMCache's full_sync_timeout_s. 0 selects the registry's default (300s), and a negative value means
 	// never.

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -11,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
@@ -79,6 +81,47 @@ func TestEngines_AddressTakenOver(t *testing.T) {
 	if got := successor.Received(); len(got) > 0 {
 		t.Errorf("the new engine got a command for the old one: %+v", got)
 	}
+}
+
+// An engine crashes, and one of another cluster gets its address. Unless both are unmodified, the first one expires. A
+// running engine that has been silent for longer stays.
+func TestEngines_AddressTakenByAnotherCluster(t *testing.T) {
+	t.Parallel()
+	ours := Start(t, Options{Args: []string{"--lmcache-worker-timeout", "3", "--health-check-interval", "1"}})
+	theirs := Start(t, Options{})
+	c := newClient(t, ours)
+	start := func(name string, plugin int64, interval time.Duration) *simworker.Worker {
+		w := engine(t, ours, simworker.Options{Instance: name, Plugin: plugin, HeartbeatInterval: interval,
+			HeartbeatDelay: time.Millisecond})
+		w.Store(prompt(0))
+		Eventually(t, readyTimeout, "a heartbeat of "+name, func() error {
+			if w.Stats().Heartbeats == 0 {
+				return errors.New("none yet")
+			}
+			return nil
+		})
+		return w
+	}
+	const often, once = 200 * time.Millisecond, time.Hour
+	start("healthy", pluginwire.Current, often)
+	start("silent", pluginwire.Current, once)
+	start("silent-unmodified", 0, once)
+	for i, plugins := range [][2]int64{{pluginwire.Current, pluginwire.Current}, {pluginwire.Current, 0},
+		{0, pluginwire.Current}} {
+		crashed := start(fmt.Sprint("crashed-", i), plugins[0], often)
+		if err := crashed.Kill(); err != nil {
+			t.Fatal(err)
+		}
+		engine(t, theirs, simworker.Options{Instance: fmt.Sprint("stranger-", i), Plugin: plugins[1],
+			Port: crashed.Port()})
+	}
+	Eventually(t, readyTimeout, "the crashed engines expire", func() error {
+		if n, err := c.metric("kvctrl_ingest_expired_workers_total"); err != nil || n < 3 {
+			return fmt.Errorf("%v have expired: %v", n, err)
+		}
+		return nil
+	})
+	c.found(t, prompt(0), "healthy", "silent", "silent-unmodified")
 }
 
 // TestEngines_Unregistered: a controller that has lost its data, or from which an engine was

@@ -48,6 +48,10 @@ func (w *Worker) respond(ctx context.Context, frame []byte) ([]byte, bool) {
 	if err != nil {
 		return lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: " + err.Error()}), true
 	}
+	if w.rejects(frame) {
+		text := "Worker error: " + pluginwire.PhraseFenced + ": its address now belongs to another worker"
+		return lmcache.Append(nil, &lmcache.ErrorMsg{Error: text}), true
+	}
 	script, _ := w.script(m.Type())
 	switch {
 	case !backoff.Sleep(ctx, script.Delay), script.Silent:
@@ -58,6 +62,15 @@ func (w *Worker) respond(ctx context.Context, frame []byte) ([]byte, bool) {
 		return script.Raw, true
 	}
 	return lmcache.Append(nil, w.execute(m)), true
+}
+
+// rejects reports whether the worker's plugin rejects a command because it names another worker.
+func (w *Worker) rejects(frame []byte) bool {
+	if w.opts.Plugin < pluginwire.Fences {
+		return false
+	}
+	f, _ := lmcache.DecodeFence(frame) // An invalid fence names no worker.
+	return f.Instance != "" && (f.Instance != w.opts.Instance || f.Worker != w.opts.Rank)
 }
 
 // execute does what LMCache's engine does for a command.

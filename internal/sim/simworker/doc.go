@@ -17,8 +17,8 @@
 //	err = f.Run(ctx, 100) // prompts per second, until ctx ends
 //	f.Stop()
 //
-// Not simulated: disks (a location with a disk's name is only a name), layer-wise mode, the plugin's
-// fence, and LMCache's bugs (ghosts, a source deleted although the target failed).
+// Not simulated: disks (a location with a disk's name is only a name), layer-wise mode, the terms in
+// the plugin's fence, and LMCache's bugs (ghosts, a source deleted although the target failed).
 //
 // The package does not import ingest: it only knows the controller through the protocol.
 //

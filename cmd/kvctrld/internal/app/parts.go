@@ -330,7 +330,7 @@ func (p *process) addController() error {
 		ingest.LivenessTask(ingest.LivenessOptions{
 			Log: p.node, State: p.state, TakeLastSeen: workers.TakeLastSeen, PutBack: workers.PutBackLastSeen,
 			HealthCheckInterval: p.HealthCheckInterval, WorkerTimeout: p.WorkerTimeout, SyncTimeout: p.SyncTimeout,
-			Expired: workers.CountExpired, Clock: p.node.Clock(), Logger: p.log.Named("lease"),
+			Identify: exec.Identify, Expired: workers.CountExpired, Clock: p.node.Clock(), Logger: p.log.Named("lease"),
 		}))
 	return nil
 }

@@ -47,7 +47,7 @@ func engineSettings(c *Config) Group {
 				return d == -time.Second || d >= time.Second
 			})),
 		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout",
-			"time after which a worker expires if it sends nothing and its ports do not respond", atLeast(time.Second)),
+			"time after which a worker expires if it sends nothing and answers no probe", atLeast(time.Second)),
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
 			"host or host:port that workers send heartbeats to. Set this flag when replicas are behind a load "+
 				"balancer or a Kubernetes Service (default: --host, or the address at which the worker "+
