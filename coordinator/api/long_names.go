@@ -2,9 +2,7 @@ package api
 
 import (
 	"fmt"
-	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/storage/diskscan"
@@ -14,21 +12,6 @@ import (
 
 // A disk adapter makes a file name from a key's model and tenant, and fails every store if that is too long. The
 // engine plugin's suffix takes 19 of its bytes.
-
-// snapshotPath matches the directory of a commit in the Hugging Face cache.
-var snapshotPath = regexp.MustCompile(`^.*/models--([^/]+)/snapshots/[0-9a-f]{40}(?:/?$|(/.+))`)
-
-// repositoryOf returns the name that the engine plugin gives a snapshot whose path is too long, or "" for other names.
-func repositoryOf(path string) string {
-	if !strings.Contains(path, "/snapshots/") { // Every lookup passes here.
-		return ""
-	}
-	match := snapshotPath.FindStringSubmatch(path)
-	if match == nil {
-		return ""
-	}
-	return strings.ReplaceAll(match[1], "--", "/") + match[2]
-}
 
 // checkLongNames returns a finding for each server that holds chunks which its disk cannot store.
 func (s *Server) checkLongNames(servers []directory.Server) (findings []problem.Finding) {

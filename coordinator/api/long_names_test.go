@@ -59,20 +59,3 @@ func TestLongNames_AreReportedIfADiskRejectsThem(t *testing.T) {
 		})
 	}
 }
-
-func TestLongNames_PathOfASnapshotStandsForItsRepository(t *testing.T) {
-	path := "/home/ubuntu/.cache/huggingface/hub/models--org--model/snapshots/" + strings.Repeat("0e", 20)
-	withReplicas(t, 1, func(t *testing.T, c *replicas) {
-		r, prompt := c.all[0], sequence(4)
-		storeNamed(t, c, "fs", "org/model", prompt, "")
-		body := fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":%s}`, path, tokensJSON(prompt))
-		for _, route := range []string{"/directory/lookup", "/directory/match"} {
-			if got := r.send(t, "POST", route, body).Body.String(); !strings.Contains(got, `"instance_id":"a"`) {
-				t.Errorf("%s: got %s, want the server a", route, got)
-			}
-		}
-		if got, err := r.api.resolvePurgeModel(path + "/"); got != "org/model" || err != nil {
-			t.Errorf("got the model %q and the error %v for a purge, want org/model", got, err)
-		}
-	})
-}

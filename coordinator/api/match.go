@@ -76,7 +76,7 @@ func (s *Server) findPrefixes(bufs *lookupBuffers) error {
 	request := &bufs.request
 	search := &bufs.search
 	selector := prompts.Selector{Namespace: request.Namespace(), World: request.World}
-	if s.opts.PodMap() != nil || repositoryOf(request.Model) != "" {
+	if s.mayBeTranslated(request.Model) {
 		spaces := s.storedNamespaces(selector.Namespace)
 		selector.Namespace = spaces[0]
 		if len(spaces) > 1 { // During a rollout, the whole prompt decides between the models with this name.

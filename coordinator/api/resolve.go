@@ -12,6 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/routers"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 )
 
 // Clients know a model by its served name, and rarely know the world size of its engines. LMCache's keys contain the
@@ -32,42 +33,61 @@ func errAmbiguousModel(name string, spaces []chunks.Namespace) error {
 		name, replica.List(names))
 }
 
-// renamedNamespaces returns the spaces that the pod map serves under the name space.Model. The name of a LoRA adapter
-// yields its base model with the adapter's tag.
-func (s *Server) renamedNamespaces(space chunks.Namespace) (renamed []chunks.Namespace) {
-	pods := s.opts.PodMap()
-	if pods == nil {
-		return nil
+// namespaceOf returns space under a stored name. The name of a LoRA adapter yields its base model with the adapter's
+// tag.
+func namespaceOf(space chunks.Namespace, storedName string) chunks.Namespace {
+	var tag string
+	if space.Model, tag = routers.SplitLoRATag(storedName); tag != "" {
+		tags := space.Tags.Map()
+		tags[routers.TagLoRA] = tag
+		space.Tags = chunks.NewTags(tags)
 	}
-	for _, name := range pods.StoredNames(space.Model)[1:] { // The first element is the served name itself.
-		stored := space
-		var tag string
-		stored.Model, tag = routers.SplitLoRATag(name)
-		if tag != "" {
-			tags := space.Tags.Map()
-			tags[routers.TagLoRA] = tag
-			stored.Tags = chunks.NewTags(tags)
-		}
-		renamed = append(renamed, stored)
-	}
-	return renamed
+	return space
+}
+
+// mayBeTranslated reports whether storedNamespaces can return another name for a model.
+func (s *Server) mayBeTranslated(model string) bool {
+	return s.opts.PodMap() != nil || podmap.ShortName(model) != ""
 }
 
 // storedNamespaces returns every space that a request may mean, and at least one. A name under which chunks are stored
 // is never translated, so a request in LMCache's own form keeps its meaning.
-func (s *Server) storedNamespaces(space chunks.Namespace) []chunks.Namespace {
-	table := s.opts.Directory.Chunks()
-	spaces := s.renamedNamespaces(space)
-	if len(spaces) == 0 || table.HasModel(space.Model) {
-		spaces = []chunks.Namespace{space}
+//
+// A long snapshot has its short name on engines with the plugin, and its path on others. Only a name that is in use
+// counts, and if neither is, the short one.
+func (s *Server) storedNamespaces(space chunks.Namespace) (spaces []chunks.Namespace) {
+	names := s.opts.PodMap().StoredNames(space.Model)
+	if len(names) == 1 || s.opts.Directory.Chunks().HasModel(space.Model) {
+		return []chunks.Namespace{space}
 	}
-	for i := range spaces {
-		path := spaces[i].Model
-		if repository := repositoryOf(path); repository != "" && !table.HasModel(path) && table.HasModel(repository) {
-			spaces[i].Model = repository
+	isRenamed := names[len(names)-1].Loaded != space.Model
+	for _, name := range names {
+		if isRenamed && name.Loaded == space.Model || !s.isSpellingInUse(name) {
+			continue
+		}
+		if stored := namespaceOf(space, name.Name); !slices.Contains(spaces, stored) {
+			spaces = append(spaces, stored)
 		}
 	}
-	return slices.Compact(spaces)
+	return spaces
+}
+
+// isSpellingInUse chooses between the two stored names of a long snapshot. It accepts at least one of them, and any
+// other name.
+func (s *Server) isSpellingInUse(name podmap.StoredName) bool {
+	path, _ := routers.SplitLoRATag(name.Loaded)
+	short := podmap.ShortName(path)
+	isInUse := func(model string) bool { return s.opts.Directory.Chunks().HasModel(model) || s.isRunning(model) }
+	if name.Name == name.Loaded {
+		return short == "" || isInUse(path)
+	}
+	return isInUse(short) || !isInUse(path)
+}
+
+// isRunning reports whether an engine is known to be attached to any server under a stored name.
+func (s *Server) isRunning(model string) bool {
+	suffixes, _ := s.opts.Directory.Attached().Running(model)
+	return len(suffixes) > 0
 }
 
 // likeliestNamespaces narrows storedNamespaces down for the prompt in search, as when a rollout serves two versions of
@@ -80,10 +100,16 @@ func (s *Server) likeliestNamespaces(space chunks.Namespace, world int, server s
 	if server != "" {
 		spaces = best(spaces, func(stored chunks.Namespace) int {
 			tag, _ := stored.Tags.Get(routers.TagLoRA)
-			return score(s.opts.PodMap().RequestName(server, routers.JoinLoRATag(stored.Model, tag)) == space.Model)
+			return score(s.opts.PodMap().Serves(server, routers.JoinLoRATag(stored.Model, tag), space.Model))
 		})
 	}
 	spaces = best(spaces, func(stored chunks.Namespace) int { return s.storedChunks(search.Prompt(stored, world)) })
+	if len(spaces) == 2 && podmap.ShortName(spaces[0].Model) == spaces[1].Model { // one model, in both spellings
+		if s.isRunning(spaces[0].Model) {
+			return spaces[:1]
+		}
+		return spaces[1:]
+	}
 	return best(spaces, func(stored chunks.Namespace) int {
 		return score(s.opts.Directory.Chunks().HasModel(stored.Model))
 	})
@@ -91,7 +117,7 @@ func (s *Server) likeliestNamespaces(space chunks.Namespace, world int, server s
 
 // lookupNamespace returns the space in which a lookup searches for the prompt in search.
 func (s *Server) lookupNamespace(request *wire.Lookup, search *prompts.Search) chunks.Namespace {
-	if s.opts.PodMap() == nil && repositoryOf(request.Model) == "" { // saves an allocation
+	if !s.mayBeTranslated(request.Model) { // saves an allocation
 		return request.Namespace()
 	}
 	return s.likeliestNamespaces(request.Namespace(), request.World, "", search)[0]

@@ -17,8 +17,7 @@ const anyWorld = -1
 // attribution selects the pods that get a finder's matches for one of LMCache's names for the requested model.
 type attribution struct {
 	podMap      *podmap.Map // may be nil
-	storedName  string      // LMCache's name for the model, with the tag of an adapter
-	baseModel   string      // LMCache's name without that tag
+	name        podmap.StoredName
 	requestName string
 	// world is the world size of the matches. They go to the pods for which the pod map has the same value, which is 0
 	// for the pods without one.
@@ -30,21 +29,21 @@ type attribution struct {
 // includes reports whether a pod of a server gets the server's matches.
 func (a *attribution) includes(server string, pod *podmap.Pod) bool {
 	return !a.otherModel[pod.Address] && (a.world == anyWorld || a.world == pod.WorldSize) &&
-		a.podMap.MayRunModel(&routers.EnginePrefix{Server: server, Model: pod.Model}, a.baseModel)
+		a.podMap.MayServe(&routers.EnginePrefix{Server: server, Model: pod.Model}, a.name)
 }
 
-// findOtherModels fills q.otherModel with the pods that run another model than the one stored under baseModel.
+// findOtherModels fills q.otherModel with the pods that run another model than the one stored under name.
 //
 // Different names alone prove nothing: without an entry in the pod map, an engine's name for a model need not be
 // LMCache's. So either some engine must use the requested name, or LMCache must know the pod's model by its name.
-func (e *Endpoint) findOtherModels(q *request, m *podmap.Map, baseModel string) {
+func (e *Endpoint) findOtherModels(q *request, m *podmap.Map, name podmap.StoredName) {
 	clear(q.otherModel)
 	isServedName := slices.ContainsFunc(q.allEngines, func(engine routers.EnginePrefix) bool {
-		return engine.Model != "" && m.MayRunModel(&engine, baseModel)
+		return engine.Model != "" && m.MayServe(&engine, name)
 	})
 	for i := range q.allEngines {
 		engine := &q.allEngines[i]
-		if m.MayRunModel(engine, baseModel) || !isServedName && !e.isStored(m, engine.Model) {
+		if m.MayServe(engine, name) || !isServedName && !e.isStored(m, engine.Model) {
 			continue
 		}
 		if q.otherModel == nil {
@@ -58,7 +57,8 @@ func (e *Endpoint) findOtherModels(q *request, m *podmap.Map, baseModel string) 
 func (e *Endpoint) isStored(m *podmap.Map, requestName string) bool {
 	return slices.ContainsFunc(e.finders, func(f routers.Finder) bool {
 		_, isServers := f.(routers.PrefixExtender)
-		return isServers && slices.ContainsFunc(m.StoredNames(requestName), f.Knows)
+		isKnown := func(name podmap.StoredName) bool { return f.Knows(name.Name) }
+		return isServers && slices.ContainsFunc(m.StoredNames(requestName), isKnown)
 	})
 }
 

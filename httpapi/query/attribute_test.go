@@ -134,3 +134,56 @@ func TestFind_RemembersABoundedNumberOfUnknownModels(t *testing.T) {
 		t.Errorf("got %q, want %d names without m", got, maxUnknownModels)
 	}
 }
+
+// The pod a:1 has loaded a snapshot that the plugin stores as org/model, and b:1 has loaded org/model itself.
+func TestFind_TellsASnapshotFromItsRepository(t *testing.T) {
+	path := "/" + strings.Repeat("x", 99) + "/models--org--model/snapshots/" + strings.Repeat("0e", 20)
+	const pods = "servers: {s: {pods: [a:1, b:1]}, t: {pods: []}}\n"
+	renamed := "models: {" + path + ": llama}\n"
+	adapterOf := func(model string) string { return "adapters: {sql: {model: " + model + ", path: /sql}}\n" }
+	both := fakeEngines{"a:1": "llama", "b:1": "org/model"}
+	for name, test := range map[string]struct {
+		podMap  string
+		engines fakeEngines
+		want    map[string]string // the pods by the requested name
+	}{
+		"engines name models": {renamed + pods, both, map[string]string{"llama": "a:1", "org/model": "b:1"}},
+		"models are unknown":  {renamed + pods, nil, map[string]string{"llama": "a:1 b:1", "org/model": "a:1 b:1"}},
+		"the path is served": {pods, fakeEngines{"a:1": path, "b:1": "org/model"},
+			map[string]string{path: "a:1", "org/model": "b:1"}},
+		"pod map names models": {
+			renamed + "servers: {s: {pods: [{address: a:1, model: llama}, {address: b:1, model: org/model}]}}",
+			nil, map[string]string{"llama": "a:1", "org/model": "b:1"},
+		},
+		"servers have their own names": {
+			"servers: {s: {models: {" + path + ": llama}, pods: [a:1]}, t: {pods: [b:1]}}",
+			nil, map[string]string{"llama": "a:1"},
+		},
+		"both have a served name": {
+			"models: {" + path + ": llama, org/model: chat}\n" + pods, fakeEngines{"a:1": "llama", "b:1": "chat"},
+			map[string]string{"llama": "a:1", "chat": "b:1"},
+		},
+		"an adapter of the path": {renamed + adapterOf(path) + pods, both, map[string]string{"sql": "a:1"}},
+		"an adapter of the short name": {renamed + adapterOf("org/model") + pods,
+			fakeEngines{"a:1": "llama", "b:1": "another"}, map[string]string{"sql": "a:1"}},
+	} {
+		m, err := podmap.Parse([]byte(test.podMap))
+		if err != nil {
+			t.Fatal(err)
+		}
+		e := New([]routers.Finder{fakeServers{"org/model": {1}}, test.engines}, func() *podmap.Map { return m })
+		for model, want := range test.want {
+			q := request{Query: routers.Query{Model: model, Tokens: make([]uint32, 16)}}
+			err = e.find(&q)
+			var got []string
+			for _, result := range q.results {
+				if result.Pod != "" && result.Disk == 2 {
+					got = append(got, result.Pod)
+				}
+			}
+			if err != nil || strings.Join(got, " ") != want {
+				t.Errorf("%s, for %s: got %q, %v; want %q", name, model, got, err, want)
+			}
+		}
+	}
+}

@@ -25,26 +25,29 @@ func (e *Endpoint) find(q *request) error {
 	q.matchedEngines = q.matchedEngines[:0]
 	isKnownModel := false
 	lastLoRA := "" // the LoRA adapter for which q.allEngines was computed
-	for i, storedName := range m.StoredNames(q.Model) {
-		q.storedQuery = toStoredQuery(m, &q.Query, storedName)
+	for i, name := range m.StoredNames(q.Model) {
+		if i > 0 && name.Name == q.Model {
+			continue // A snapshot is served under its short name, which came first.
+		}
+		q.storedQuery = toStoredQuery(m, &q.Query, name.Name)
 		if i == 0 || q.storedQuery.LoRA != lastLoRA {
 			lastLoRA = q.storedQuery.LoRA
 			e.findEngines(q, m)
 		}
-		engines := q.selectEngines(m, storedName)
-		e.findOtherModels(q, m, q.storedQuery.Model)
-		a := attribution{
-			podMap: m, storedName: storedName, baseModel: q.storedQuery.Model, requestName: q.Model,
-			world: anyWorld, otherModel: q.otherModel,
-		}
+		engines := q.selectEngines(m, name)
+		e.findOtherModels(q, m, name)
+		a := attribution{podMap: m, name: name, requestName: q.Model, world: anyWorld, otherModel: q.otherModel}
 		for _, f := range e.finders {
+			if _, isServers := f.(routers.PrefixExtender); !isServers && name.Name != name.Loaded {
+				continue // Only MP servers have short names.
+			}
 			q.finderMatches = q.finderMatches[:0]
 			switch f := f.(type) {
 			case routers.EngineIndex: // findEngines has already queried the index
 			case routers.PrefixExtender:
 				q.findByWorld(f, a, engines)
 			default:
-				if storedName == q.Model && isAdapterName(m, q.Model) {
+				if name.Loaded == q.Model && isAdapterName(m, q.Model) {
 					break // Without the adapter's tag, the query would find the base model's chunks.
 				}
 				q.finderMatches = f.Find(&q.storedQuery, q.finderMatches)
@@ -78,7 +81,7 @@ func (q *request) separateUnavailable() {
 	}
 }
 
-// toStoredQuery translates a router's query into a query for storedName, which is one of the results of
+// toStoredQuery translates a router's query into a query for storedName, which is among the results of
 // Map.StoredNames. The result has both the name and the tag of a LoRA adapter, as far as the pod map knows them.
 func toStoredQuery(m *podmap.Map, q *routers.Query, storedName string) routers.Query {
 	storedQuery := *q
@@ -103,8 +106,8 @@ func toStoredQuery(m *podmap.Map, q *routers.Query, storedName string) routers.Q
 // adapterTag returns the routers.TagLoRA value of the chunks of a base model's LoRA adapter, or "" if the pod map does
 // not name the adapter.
 func adapterTag(m *podmap.Map, baseModel, adapter string) string {
-	for _, storedName := range m.StoredNames(adapter) {
-		if base, tag := routers.SplitLoRATag(storedName); tag != "" && base == baseModel {
+	for _, name := range m.StoredNames(adapter) {
+		if base, tag := routers.SplitLoRATag(name.Name); tag != "" && base == baseModel {
 			return tag
 		}
 	}
@@ -122,18 +125,18 @@ func (e *Endpoint) findEngines(q *request, m *podmap.Map) {
 	m.AssignServers(q.allEngines)
 }
 
-// selectEngines appends to q.matchedEngines the engines that would store the request under storedName, and
-// returns the appended elements.
-func (q *request) selectEngines(m *podmap.Map, storedName string) []routers.EnginePrefix {
+// selectEngines appends to q.matchedEngines the engines that would store the request under name, and returns the
+// appended elements.
+func (q *request) selectEngines(m *podmap.Map, name podmap.StoredName) []routers.EnginePrefix {
 	first := len(q.matchedEngines)
 	// If the request names an adapter as its model, an engine of unknown model matches only under the adapter's stored
 	// name. Under the requested name, the engine's prefix consists of the base model's blocks.
-	acceptsUnknownModel := storedName == q.Model && !isAdapterName(m, q.Model)
+	acceptsUnknownModel := name.Loaded == q.Model && !isAdapterName(m, q.Model)
 	for i := range q.allEngines {
 		engine := &q.allEngines[i]
-		matches := engine.Model == storedName || engine.Model == "" && acceptsUnknownModel
-		if storedName != q.Model {
-			matches = m.RequestName(engine.Server, storedName) == q.Model && m.MayRunModel(engine, q.storedQuery.Model)
+		matches := engine.Model == name.Loaded || engine.Model == "" && acceptsUnknownModel
+		if name.Loaded != q.Model {
+			matches = m.RequestName(engine.Server, name.Loaded) == q.Model && m.MayServe(engine, name)
 		}
 		if matches {
 			q.matchedEngines = append(q.matchedEngines, *engine)
@@ -144,8 +147,8 @@ func (q *request) selectEngines(m *podmap.Map, storedName string) []routers.Engi
 
 // isAdapterName reports whether the pod map lists a requested model name as a LoRA adapter. The map may be nil.
 func isAdapterName(m *podmap.Map, requestName string) bool {
-	return m != nil && slices.ContainsFunc(m.StoredNames(requestName)[1:], func(storedName string) bool {
-		_, tag := routers.SplitLoRATag(storedName)
+	return m != nil && slices.ContainsFunc(m.StoredNames(requestName)[1:], func(name podmap.StoredName) bool {
+		_, tag := routers.SplitLoRATag(name.Name)
 		return tag != ""
 	})
 }
@@ -176,16 +179,16 @@ func (q *request) addEngines() {
 // request name. It leaves the pods of multi-node engines to appendMultiNodePods.
 func appendPods(into []routers.PrefixMatch, match routers.PrefixMatch, a *attribution) []routers.PrefixMatch {
 	m := a.podMap
-	storedName := a.storedName
+	loadedName := a.name.Loaded
 	requestName := a.requestName
 	if match.Pod != "" { // the holder is an engine, and engines use request names
-		if _, adapter := routers.SplitLoRATag(storedName); storedName == requestName || adapter != "" {
+		if _, adapter := routers.SplitLoRATag(loadedName); loadedName == requestName || adapter != "" {
 			match.Server = ""
 			into = append(into, match)
 		}
 		return into
 	}
-	if m.RequestName(match.Server, storedName) != requestName {
+	if m.RequestName(match.Server, loadedName) != requestName {
 		return into
 	}
 	if m == nil || len(m.Servers[match.Server].Pods) == 0 {
@@ -207,7 +210,7 @@ func appendMultiNodePods(into, found []routers.PrefixMatch, a *attribution) []ro
 	m := a.podMap
 	slices.SortFunc(found, func(a, b routers.PrefixMatch) int { return compareHolder(a, b.Holder) })
 	for _, match := range found {
-		if match.Pod != "" || m.RequestName(match.Server, a.storedName) != a.requestName {
+		if match.Pod != "" || m.RequestName(match.Server, a.name.Loaded) != a.requestName {
 			continue
 		}
 		for _, pod := range m.Servers[match.Server].Pods {

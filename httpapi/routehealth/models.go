@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 )
 
 // This file compares the models section of the pod map with the names that MP servers, engines and routers use. An
@@ -24,19 +25,24 @@ func (o *observation) checkModels() (all []problem.Finding) {
 	}
 	entries := o.podMap.RenamedModels()
 	// unnamed holds the stored models that no entry renames, and unserved the names in use that lead to no chunks.
-	unnamed := slices.DeleteFunc(slices.Clone(o.storedModels), func(name string) bool { return entries[name] != nil })
+	unnamed := slices.Clone(o.storedModels)
+	for loaded := range entries {
+		unnamed = slices.DeleteFunc(unnamed, func(name string) bool { return isStoredAs(loaded, name) })
+	}
 	unserved := slices.Clone(o.unknownModels)
 	for _, engine := range o.vllmEngines() {
 		unserved = append(unserved, engine.Model)
 	}
 	unserved = slices.DeleteFunc(unserved, func(name string) bool {
-		return name == "" || slices.ContainsFunc(o.podMap.StoredNames(name), o.isStored)
+		return name == "" || slices.ContainsFunc(o.podMap.StoredNames(name), func(stored podmap.StoredName) bool {
+			return slices.Contains(o.storedModels, stored.Name)
+		})
 	})
 
 	for _, stored := range slices.Sorted(maps.Keys(entries)) {
 		for _, request := range entries[stored] {
 			f, found := checkStoredName(stored, request, unnamed)
-			if o.isStored(stored) {
+			if slices.ContainsFunc(o.storedModels, func(name string) bool { return isStoredAs(stored, name) }) {
 				f, found = checkRequestName(request, unserved)
 			}
 			if found {
@@ -47,7 +53,10 @@ func (o *observation) checkModels() (all []problem.Finding) {
 	return all
 }
 
-func (o *observation) isStored(model string) bool { return slices.Contains(o.storedModels, model) }
+// isStoredAs reports whether an engine that loads a model by one name may store it under the other.
+func isStoredAs(loaded, stored string) bool {
+	return stored == loaded || stored == podmap.ShortName(loaded)
+}
 
 // checkStoredName explains an entry under whose stored name nothing is stored, if other stored models lack an entry.
 func checkStoredName(stored, request string, unnamed []string) (f problem.Finding, found bool) {

@@ -99,6 +99,8 @@ func TestFindings_AreProblemsOnlyIfTheyNeedAnOperator(t *testing.T) {
 
 func TestFindings_WrongModelEntriesAreReported(t *testing.T) {
 	const path = "/models/Llama-3.1-8B"
+	// The plugin stores this snapshot as org/model.
+	snapshot := "/" + strings.Repeat("x", 99) + "/models--org--model/snapshots/" + strings.Repeat("0e", 20)
 	for _, tt := range []struct {
 		entry         string
 		stored, asked []string
@@ -107,6 +109,10 @@ func TestFindings_WrongModelEntriesAreReported(t *testing.T) {
 		{path + ": llama-chat", []string{path}, nil, ""},
 		{path + ": llama-chat", nil, []string{"llama-chat"}, ""},
 		{path + ": llama-chat", []string{path}, []string{"mistral"}, ""},
+		{snapshot + ": llama-chat", []string{"org/model"}, nil, ""},
+		{snapshot + ": org/model", []string{"org/model"}, nil, ""},
+		{snapshot + ": llama-chat", []string{snapshot, "org/model"}, nil, ""},
+		{snapshot + ": lama-chat", []string{"org/model"}, []string{"llama-chat"}, "model_name_mismatch!"},
 		{"llama-chat: " + path, []string{path}, nil, "model_name_mismatch!"},
 		{"/model/Llama-3.1-8B: llama-chat", []string{path}, nil, "model_name_mismatch!"},
 		{"/models/Lama-3.1-8B: llama-chat", []string{path}, nil, "model_name_mismatch!"},

@@ -79,5 +79,15 @@ func (m *Map) AssignServers(engines []routers.EnginePrefix) {
 // MayRunModel reports whether an engine may run the model that LMCache stores under storedName. An engine whose model
 // is unknown may run any model. The map may be nil.
 func (m *Map) MayRunModel(e *routers.EnginePrefix, storedName string) bool {
-	return e.Model == "" || e.Model == storedName || e.Model == m.RequestName(e.Server, storedName)
+	return e.Model == "" || e.Model == storedName || m.Serves(e.Server, storedName, e.Model)
+}
+
+// MayServe reports whether an engine may accept the requests that resolve to name. Unlike MayRunModel, it tells apart
+// the engines that store one name, but have loaded it by different ones. The map may be nil.
+func (m *Map) MayServe(e *routers.EnginePrefix, name StoredName) bool {
+	base, adapter := routers.SplitLoRATag(name.Loaded)
+	if adapter != "" { // The map may give an adapter's model by either name.
+		return m.MayRunModel(e, base)
+	}
+	return e.Model == "" || e.Model == base || e.Model == m.RequestName(e.Server, base)
 }

@@ -6,33 +6,77 @@ import (
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
-// A model has two names. Its stored name is the one under which LMCache stores its chunks, often a path. Its request
-// name is the one that clients, routers and engines use. The two are equal unless the pod map renames the model.
+// A model has up to three names:
+//
+//   - Its request name is the one that clients, routers and engines use.
+//   - Its loaded name is the one by which vLLM loads it, often a path. Server.Models maps it to the request name.
+//   - Its stored name is the one in LMCache's keys. That is the loaded name, or its ShortName if the engine has the
+//     plugin.
+//
+// All routes and the KV events translate between them through this file. Its methods accept a nil Map.
 
-// RequestName translates the stored name of a model on the given server into the name that inference requests use. It
-// returns storedName if the map does not rename the model. The map may be nil.
-func (m *Map) RequestName(server, storedName string) string {
-	if m == nil {
-		return storedName
-	}
-	s, isListed := m.Servers[server]
-	if !isListed {
-		s = m.defaults
-	}
-	if requestName, isRenamed := s.Models[storedName]; isRenamed {
-		return requestName
-	}
-	return storedName
+// StoredName is a name under which LMCache may store a model. For a LoRA adapter, both fields are results of
+// routers.JoinLoRATag.
+type StoredName struct {
+	Name   string
+	Loaded string // the loaded name that Name stands for
 }
 
-// RequestNames returns the sorted names by which requests refer to one of LMCache's models or LoRA adapters, if the map
-// renames it for any server. The map may be nil.
+// StoredNames returns all names under which LMCache may store the model that inference requests call requestName. The
+// first is requestName itself, and the loaded names that any server maps to it follow in sorted order. A short name
+// directly follows its loaded name.
+//
+// Ownership: the caller must not modify the result.
+func (m *Map) StoredNames(requestName string) []StoredName {
+	if m == nil || m.storedNames[requestName] == nil {
+		return appendStoredNames(nil, requestName)
+	}
+	return m.storedNames[requestName]
+}
+
+func appendStoredNames(names []StoredName, loadedName string) []StoredName {
+	names = append(names, StoredName{Name: loadedName, Loaded: loadedName})
+	if short := ShortName(loadedName); short != "" {
+		names = append(names, StoredName{Name: short, Loaded: loadedName})
+	}
+	return names
+}
+
+// RequestName translates the loaded name of a model on the given server into the name that inference requests use. It
+// returns loadedName if the map does not rename the model.
+func (m *Map) RequestName(server, loadedName string) string {
+	if requestName, isRenamed := m.modelsOf(server)[loadedName]; isRenamed {
+		return requestName
+	}
+	return loadedName
+}
+
+func (m *Map) modelsOf(server string) map[string]string {
+	if m == nil {
+		return nil
+	}
+	if s, isListed := m.Servers[server]; isListed {
+		return s.Models
+	}
+	return m.defaults.Models
+}
+
+// Serves reports whether requestName means the model that a server stores under storedName.
+func (m *Map) Serves(server, storedName, requestName string) bool {
+	return slices.ContainsFunc(m.StoredNames(requestName), func(name StoredName) bool {
+		return name.Name == storedName && m.RequestName(server, name.Loaded) == requestName
+	})
+}
+
+// RequestNames returns the sorted names, other than its own, by which requests refer to one of LMCache's models or LoRA
+// adapters on any server.
 func (m *Map) RequestNames(storedName string) (names []string) {
 	if m == nil {
 		return nil
 	}
+	isWanted := func(name StoredName) bool { return name.Name == storedName }
 	for requestName, storedNames := range m.storedNames {
-		if slices.Contains(storedNames[1:], storedName) {
+		if requestName != storedName && slices.ContainsFunc(storedNames, isWanted) {
 			names = append(names, requestName)
 		}
 	}
@@ -40,49 +84,47 @@ func (m *Map) RequestNames(storedName string) (names []string) {
 	return names
 }
 
-// StoredNames returns all names under which LMCache may store the model that inference requests call requestName. The
-// first element is requestName itself. The others are the stored names that any server maps to it, in sorted order. The
-// map may be nil.
-//
-// Ownership: the caller must not modify the result.
-func (m *Map) StoredNames(requestName string) []string {
-	if m == nil || m.storedNames[requestName] == nil {
-		return []string{requestName}
-	}
-	return m.storedNames[requestName]
-}
-
-// RenamedModels returns the sorted request names of each stored name that the map renames for any server. It leaves out
+// RenamedModels returns the sorted request names of each loaded name that the map renames for any server. It leaves out
 // LoRA adapters.
 func (m *Map) RenamedModels() map[string][]string {
 	renamed := map[string][]string{}
-	for _, storedNames := range m.storedNames {
-		for _, storedName := range storedNames[1:] {
-			if _, adapter := routers.SplitLoRATag(storedName); adapter == "" {
-				renamed[storedName] = m.RequestNames(storedName)
+	if m == nil {
+		return renamed
+	}
+	for requestName, storedNames := range m.storedNames {
+		for _, name := range storedNames[1:] {
+			if _, adapter := routers.SplitLoRATag(name.Name); adapter == "" && name.Name == name.Loaded {
+				renamed[name.Loaded] = append(renamed[name.Loaded], requestName)
 			}
 		}
+	}
+	for _, requestNames := range renamed {
+		slices.Sort(requestNames)
 	}
 	return renamed
 }
 
 // AdapterName returns the name by which requests and engines refer to the LoRA adapter with the given tag, or "" if
-// the tag is empty. If the map does not name the adapter, the result matches no engine's adapter. The map may be nil.
-func (m *Map) AdapterName(model, tag string) string {
+// the tag is empty. If the map does not name the adapter, the result matches no engine's adapter.
+func (m *Map) AdapterName(storedModel, tag string) string {
 	if tag == "" {
 		return ""
 	}
-	return m.RequestName("", routers.JoinLoRATag(model, tag))
+	adapter := routers.JoinLoRATag(storedModel, tag)
+	if names := m.RequestNames(adapter); len(names) > 0 {
+		return names[0] // The tag is a hash of the name, so there is no other.
+	}
+	return adapter
 }
 
 // indexStoredNames inverts the Models of all servers and of the defaults. The result maps each request name to the
 // list that StoredNames returns for it.
-func indexStoredNames(defaults Server, servers map[string]Server) map[string][]string {
-	index := map[string][]string{}
+func indexStoredNames(defaults Server, servers map[string]Server) map[string][]StoredName {
+	loadedNames := map[string][]string{}
 	addModels := func(s Server) {
-		for storedName, requestName := range s.Models {
-			if !slices.Contains(index[requestName], storedName) {
-				index[requestName] = append(index[requestName], storedName)
+		for loadedName, requestName := range s.Models {
+			if loadedName != requestName && !slices.Contains(loadedNames[requestName], loadedName) {
+				loadedNames[requestName] = append(loadedNames[requestName], loadedName)
 			}
 		}
 	}
@@ -90,10 +132,14 @@ func indexStoredNames(defaults Server, servers map[string]Server) map[string][]s
 	for _, s := range servers {
 		addModels(s)
 	}
-	for requestName, storedNames := range index {
-		slices.Sort(storedNames)
-		others := slices.DeleteFunc(storedNames, func(name string) bool { return name == requestName })
-		index[requestName] = append([]string{requestName}, others...)
+	index := map[string][]StoredName{}
+	for requestName, others := range loadedNames {
+		slices.Sort(others)
+		names := appendStoredNames(nil, requestName)
+		for _, loadedName := range others {
+			names = appendStoredNames(names, loadedName)
+		}
+		index[requestName] = names
 	}
 	return index
 }

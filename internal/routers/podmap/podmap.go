@@ -25,16 +25,16 @@ type Map struct {
 	displaced []displacement
 
 	// WithServers computes the following indexes.
-	storedNames map[string][]string // name in requests -> result of StoredNames, only for renamed models
-	podServers  map[string][]string // pod address -> sorted server IDs
-	multiNode   map[string][]string // pod address -> sorted server IDs, only for pods that span several servers
-	described   map[string]Pod      // by address, only the pods with a Model or a WorldSize
-	worldSizes  []int               // result of WorldSizes
+	storedNames map[string][]StoredName // name in requests -> result of StoredNames, only for renamed models
+	podServers  map[string][]string     // pod address -> sorted server IDs
+	multiNode   map[string][]string     // pod address -> sorted server IDs, only for pods that span several servers
+	described   map[string]Pod          // by address, only the pods with a Model or a WorldSize
+	worldSizes  []int                   // result of WorldSizes
 }
 
 // Server holds the pods and the settings of one instance, which is an MP server or an in-process engine.
 type Server struct {
-	// Models maps LMCache's name for a model to the model's name in inference requests. The key of a LoRA adapter is
+	// Models maps the name by which vLLM loads a model to its name in inference requests. The key of a LoRA adapter is
 	// the result of routers.JoinLoRATag. A model that is not listed has the same name in both.
 	Models map[string]string
 	// Pods lists the engines that the instance serves. The pod of a multi-node engine is listed, with equal fields,

@@ -130,7 +130,10 @@ func (b *batch) encode(load tree.TokenLoader) {
 		for remaining := b.items; len(remaining) > 0; {
 			var items []tree.Item
 			items, remaining = splitByModel(remaining)
-			b.encodeMessage(items)
+			_, adapter := routers.SplitLoRATag(items[0].Model)
+			for _, model := range b.group.requestModels(items[0].Model) {
+				b.encodeMessage(items, model, adapter != "")
+			}
 		}
 		b.items = nil
 	})
@@ -142,7 +145,7 @@ func (b *batch) loadTokens(load tree.TokenLoader) {
 	omitted := map[routers.ChunkID]bool{}
 	for i := range b.items {
 		item := &b.items[i]
-		if item.Stored == 0 || item.Tokens.Len() > 0 || b.group.requestModel(item.Model) == "" {
+		if item.Stored == 0 || item.Tokens.Len() > 0 || len(b.group.requestModels(item.Model)) == 0 {
 			continue
 		}
 		id := routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Hash}
@@ -173,13 +176,9 @@ func splitByModel(items []tree.Item) (same, others []tree.Item) {
 	return same, others
 }
 
-// encodeMessage appends the messages for items of one model that are all salted or all unsalted.
-func (b *batch) encodeMessage(items []tree.Item) {
-	model := b.group.requestModel(items[0].Model)
-	if model == "" {
-		return
-	}
-	_, adapter := routers.SplitLoRATag(items[0].Model)
+// encodeMessage appends the messages for items of one model that are all salted or all unsalted. It renames the
+// items to model, which is their name in requests.
+func (b *batch) encodeMessage(items []tree.Item, model string, isAdapter bool) {
 	for i := range items {
 		items[i].Model = model
 		// llm-d has one table of block hashes for all models, and vLLM's hashes do not cover the model.
@@ -200,7 +199,7 @@ func (b *batch) encodeMessage(items []tree.Item) {
 	timestamp := float64(time.Now().UnixMicro()) / 1e6
 	for events := range slices.Chunk(events, maxMessageEvents) {
 		b.messages = append(b.messages, message{
-			model: model, scoped: items[0].Salt != "" || adapter != "", numEvents: len(events),
+			model: model, scoped: items[0].Salt != "" || isAdapter, numEvents: len(events),
 			payload: kvevents.AppendBatch(newPayload(estimateSize(events)), timestamp, events, b.group.form),
 		})
 	}

@@ -64,8 +64,10 @@ func (p *Publisher) gapResolverLocked() tree.GapResolver {
 			return tree.Bridge{}
 		}
 		bridge := tree.Bridge{Parent: ancestor.Parent, NumTokens: ancestor.NumTokens}
-		chunk, isNamed := group.engineChunk(id, ancestor.ChunkHash)
-		isOnGPU := func(address string) bool { return isNamed && p.opts.HasOnGPU(address, chunk) }
+		chunks := group.engineChunks(id, ancestor.ChunkHash)
+		isOnGPU := func(address string) bool {
+			return slices.ContainsFunc(chunks, func(c routers.EngineChunk) bool { return p.opts.HasOnGPU(address, c) })
+		}
 		switch {
 		case held&routers.CPU != 0 || slices.ContainsFunc(addresses[view], isOnGPU):
 			bridge.Tiers = routers.CPU | routers.Disk
@@ -76,13 +78,20 @@ func (p *Publisher) gapResolverLocked() tree.GapResolver {
 	}
 }
 
-// engineChunk translates a chunk into the terms of the group's engines. It returns false for the chunk of a LoRA
-// adapter that the pod map does not name.
-func (g *podGroup) engineChunk(id routers.ChunkID, chunkHash string) (routers.EngineChunk, bool) {
+// engineChunks translates a chunk into the terms of the group's engines, once for each name that they may use for its
+// model. It returns none for the chunk of a LoRA adapter that the pod map does not name.
+func (g *podGroup) engineChunks(id routers.ChunkID, chunkHash string) (chunks []routers.EngineChunk) {
+	chunk := routers.EngineChunk{Salt: id.Salt, Hash: chunkHash}
 	model, adapter := routers.SplitLoRATag(id.Model)
-	chunk := routers.EngineChunk{Model: g.requestModel(model), Salt: id.Salt, Hash: chunkHash}
 	if adapter != "" {
-		chunk.LoRA = g.requestModel(id.Model)
+		names := g.requestModels(id.Model)
+		if len(names) == 0 {
+			return nil
+		}
+		chunk.LoRA = names[0]
 	}
-	return chunk, adapter == "" || chunk.LoRA != ""
+	for _, chunk.Model = range g.requestModels(model) {
+		chunks = append(chunks, chunk)
+	}
+	return chunks
 }

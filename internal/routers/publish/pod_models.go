@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/internal/routers"
 	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 )
 
@@ -38,15 +37,12 @@ func modelFilters(m *podmap.Map, modelOf func(pod string) string) func(podmap.Po
 	}
 }
 
-// accepts reports whether the pod may run the model with one of LMCache's names, or the base model of such an adapter.
-// requestNames maps LMCache's names to those in requests.
-func (f *modelFilter) accepts(storedName string, requestNames map[string]string) bool {
-	base, _ := routers.SplitLoRATag(storedName)
-	name := cmp.Or(requestNames[base], base)
+// accepts reports whether the pod may run the base model with a stored name and the given names in requests.
+func (f *modelFilter) accepts(storedName string, requestNames []string) bool {
 	if f.only != "" {
-		return f.only == name || f.only == base
+		return f.only == storedName || slices.Contains(requestNames, f.only)
 	}
-	return !slices.Contains(f.others, name)
+	return !slices.ContainsFunc(requestNames, func(name string) bool { return slices.Contains(f.others, name) })
 }
 
 func (f *modelFilter) equal(other modelFilter) bool {

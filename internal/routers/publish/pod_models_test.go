@@ -34,9 +34,7 @@ servers: {s: {pods: [{address: declared:1, model: a}, reports-b:1, alias:1, unkn
 		group := podGroup{models: names, runs: filterOf(pod)}
 		var got []string
 		for _, stored := range []string{"/a", adapter, "b", "c"} {
-			if name := group.requestModel(stored); name != "" {
-				got = append(got, name)
-			}
+			got = append(got, group.requestModels(stored)...)
 		}
 		if !slices.Equal(got, want) {
 			t.Errorf("%s: got %q, want %q", pod.Address, got, want)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 )
 
 // This file completes a selector from what the MP servers have stored. It uses these terms:
@@ -48,7 +49,7 @@ func (s modelSelection) promptSelector(selector modelSelector) modelSelector {
 // modelList is the response of GET /directory/models.
 type modelList struct {
 	Models         []storedModel
-	Total          int      // on all pages; 0 from a replica before version 0.5
+	Total          int      // on all pages
 	EngineModels   []string `json:"engine_models"`
 	DeploymentTags []string `json:"deployment_tags"`
 }
@@ -156,7 +157,8 @@ func (s modelSelector) withStoredNames(stored []storedModel) (selectors []modelS
 		return []modelSelector{s}
 	}
 	for _, m := range stored {
-		if !slices.Contains(m.RequestNames, s.Name) {
+		isSnapshot := m.Name == podmap.ShortName(s.Name) && m.Tags[adapterTag] == ""
+		if !isSnapshot && !slices.Contains(m.RequestNames, s.Name) {
 			continue
 		}
 		renamed := s

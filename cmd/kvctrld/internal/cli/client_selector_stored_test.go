@@ -18,6 +18,7 @@ const variantModels = `{"deployment_tags":["revision","kv_dtype"],"models":[
 func TestChangesSelectTheModelThatHoldsThePrompt(t *testing.T) {
 	// Parts of a request. Its fields are sorted, so the tags directly precede the token IDs.
 	const untagged, revisionB = `"token_ids":[1]`, `"tags":{"revision":"b"},"token_ids":[1]`
+	snapshot := "/" + strings.Repeat("x", 99) + "/models--m/snapshots/" + strings.Repeat("0e", 20) // stored as m
 	for _, test := range []struct {
 		route string
 		flags []string
@@ -30,6 +31,7 @@ func TestChangesSelectTheModelThatHoldsThePrompt(t *testing.T) {
 		{route: "DELETE /cache/pins", want: untagged},
 		{route: "POST /cache/moves", want: untagged},
 		{route: "POST /cache/delete", flags: []string{"--model", "served"}, want: `"tags":{"revision":"b"}`},
+		{route: "POST /cache/delete", flags: []string{"--model", snapshot}, want: `"tags":{"revision":"b"}`},
 		{route: "POST /cache/prefetches", want: revisionB},
 		{
 			route: "POST /cache/delete",
