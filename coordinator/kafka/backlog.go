@@ -34,7 +34,7 @@ func (b *backlog) update(t *topicMetadata) {
 		}
 		if end, known := b.ends[n]; known && b.offsets.Position(source) >= end {
 			delete(b.unread, n)
-		} else if !isAvailable {
+		} else if !isAvailable || t.flows[n] != flowing {
 			allAvailable = false
 		}
 	}

@@ -52,11 +52,15 @@ func (c *Consumer) forgetOffsets() {
 	}
 }
 
-// checkPartitions returns an error if a partition has no end offset, as when its only broker is down.
+// checkPartitions returns an error if a partition has no end offset, as when its only broker is down, or if it has
+// stalled.
 func (t *topicMetadata) checkPartitions() error {
 	for _, n := range slices.Sorted(maps.Keys(t.partitions)) {
 		if _, known := t.endOffsets[n]; !known {
 			return fmt.Errorf("partition %d is unavailable", n)
+		}
+		if t.flows[n] == stalled {
+			return fmt.Errorf("partition %d is unavailable: its broker does not deliver the unread records", n)
 		}
 	}
 	return nil

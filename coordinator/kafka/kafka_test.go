@@ -430,7 +430,7 @@ func TestConsumer_LargeRecord(t *testing.T) {
 	}
 }
 
-// The consumer pauses while the log has no leader, and resumes afterward.
+// The consumer pauses while the log has no leader, and resumes afterward. It does not blame Kafka.
 func TestConsumer_NoQuorum(t *testing.T) {
 	w := newWorld(t, 2)
 	var hasQuorum atomic.Bool
@@ -440,12 +440,12 @@ func TestConsumer_NoQuorum(t *testing.T) {
 		}
 		return false, cluster.ErrNoLeader
 	})
-	w.lead()
 	const records = 60 // of about 200 KB each
 	for seq := 1; seq <= records; seq++ {
 		w.produce(report("a", seq, 1000, 0))
 	}
-	time.Sleep(200 * time.Millisecond)
+	c, _ := w.lead()
+	w.wantHealthyBeyondAStall(c)
 	if w.dir.BatchStats().Applied != 0 {
 		t.Error("batches were applied without a quorum")
 	}

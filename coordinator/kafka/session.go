@@ -25,6 +25,8 @@ type session struct {
 	partitions map[int32]*partition
 	backlog    *backlog
 	queue      *outbox.Outbox
+	stalls     *stallDetector
+	isPolling  atomic.Bool // poll is waiting for the brokers
 	// followsFailedFetch is true if the previous session ended with errFetch. The error is then cleared only after one
 	// refresh without a failed fetch.
 	followsFailedFetch bool
@@ -42,12 +44,14 @@ func (s *session) run(ctx context.Context) (err error) {
 		s.forgetOffsets()
 		return err
 	}
+	immediate, deferred := s.startOffsets()
+	s.stalls = newStallDetector(s.opts.Refresh)
+	s.checkFlows(s.topic, deferred)
 	s.metadata.Store(s.topic)
 	s.dropTarget()
 	if !s.followsFailedFetch {
 		s.recordMetadata(s.topic)
 	}
-	immediate, deferred := s.startOffsets()
 	s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: immediate})
 	s.opts.Logger.Info("reading cache events from Kafka", "topic", s.opts.Topic, "partitions", len(immediate),
 		"deferred_partitions", len(deferred))
@@ -76,8 +80,8 @@ func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
 	s.partitions = map[int32]*partition{}
 	for n, source := range s.topic.partitions {
 		next := s.offsets.Position(source)
-		s.partitions[n] = &partition{source: source, next: next,
-			lost: s.offsets.Position(lostCounterName(source))}
+		s.partitions[n] = &partition{source: source, lost: s.offsets.Position(lostCounterName(source))}
+		s.partitions[n].next.Store(next)
 		switch end, known := s.topic.endOffsets[n]; {
 		case next == 0:
 			deferred[n] = kgo.NewOffset().AtStart()
@@ -114,6 +118,7 @@ func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offs
 		case !maps.Equal(t.partitions, s.topic.partitions):
 			return errTopicChanged
 		default:
+			s.checkFlows(t, deferred)
 			s.metadata.Store(t)
 			s.recordMetadata(t)
 		}
@@ -129,6 +134,23 @@ func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offs
 	return nil
 }
 
+// checkFlows sets t.flows, and logs the stalled partitions.
+func (s *session) checkFlows(t *topicMetadata, deferred map[int32]kgo.Offset) {
+	positions := map[int32]int64{}
+	for n, p := range s.partitions {
+		if _, isDeferred := deferred[n]; !isDeferred {
+			positions[n] = p.next.Load()
+		}
+	}
+	t.flows = s.stalls.update(t, positions, s.isPolling.Load())
+	for n, flow := range t.flows {
+		if flow == stalled {
+			s.logLimit.Log(s.opts.Logger.Warn, "stall", "a Kafka partition does not deliver its records; will retry",
+				"topic", s.opts.Topic, "partition", n, "offset", positions[n], "hint", "check the broker's log")
+		}
+	}
+}
+
 const (
 	// maxQueuedBytes limits the consumed but uncommitted records. It allows a few entries per in-flight proposal.
 	maxQueuedBytes = 4 << 20
@@ -136,11 +158,11 @@ const (
 	maxDecoders = 4
 )
 
-// partition is the consumption state of one partition. Only one goroutine at a time uses a partition.
+// partition is the consumption state of one partition. Only one goroutine at a time changes a partition.
 type partition struct {
-	source string // name in the replicated state (see sourceName)
-	next   int64  // offset of the next record; 0 if no record was ever consumed
-	lost   int64  // number of records that Kafka deleted before they were consumed
+	source string       // name in the replicated state (see sourceName)
+	next   atomic.Int64 // offset of the next record; 0 if no record was ever consumed
+	lost   int64        // number of records that Kafka deleted before they were consumed
 }
 
 // leaderLog adapts Log to cluster.Submitter without forwarding to the leader, so a deposed leader's entries are
@@ -154,7 +176,9 @@ func (l leaderLog) Submit(ctx context.Context, entry []byte) (cluster.Applied, e
 // poll fetches records and enqueues their batches until ctx ends. It pauses while the queue is full.
 func (s *session) poll(ctx context.Context) {
 	for {
+		s.isPolling.Store(true)
 		fetches := s.client.PollFetches(ctx)
+		s.isPolling.Store(false)
 		if ctx.Err() != nil {
 			return
 		}
@@ -194,14 +218,14 @@ func (s *session) enqueueRecords(p *kgo.FetchPartition) error {
 	for _, r := range p.Records {
 		positions := []directory.Position{{Source: state.source, Next: r.Offset + 1}}
 		// The MP servers whose records were deleted show an event gap when their next batch arrives.
-		if deleted := min(r.Offset, p.LogStartOffset) - state.next; state.next > 0 && deleted > 0 {
+		next := state.next.Swap(r.Offset + 1)
+		if deleted := min(r.Offset, p.LogStartOffset) - next; next > 0 && deleted > 0 {
 			state.lost += deleted
 			positions = append(positions, directory.Position{Source: lostCounterName(state.source), Next: state.lost})
 			s.opts.Logger.Error("Kafka deleted cache events before they were read; continuing from the oldest record",
 				"topic", s.opts.Topic, "partition", p.Partition, "records", deleted,
 				"hint", "increase the topic's retention.ms or retention.bytes")
 		}
-		state.next = r.Offset + 1
 		if r.Attrs.IsControl() {
 			if err := s.queue.Feed(state.source, positions, nil, func(error) {}); err != nil {
 				return err
