@@ -1,6 +1,8 @@
 package httpapi
 
 import (
+	"bytes"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"net/netip"
@@ -8,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
@@ -55,6 +59,31 @@ func TestHosts_Names(t *testing.T) {
 	for _, host := range []string{foreignHost, "evil.example.", "sub.kv.example", "kv.example.evil.example",
 		"127.0.0.1.evil.example", "localhost.evil.example", "evil.svc.example", "evil.notinternal"} {
 		wantResponse(t, r.sendLocally("GET /instances", host), 403, "--page-names", host)
+	}
+}
+
+func TestHosts_RefusedNamesAreLoggedAtALimitedRate(t *testing.T) {
+	var log bytes.Buffer
+	r := newLoopbackRig(t, func(o *Options) { o.Logger = hclog.New(&hclog.LoggerOptions{Output: &log}) })
+	for range 50 {
+		wantResponse(t, r.sendLocally("POST /lookup", "localhost"), 200)
+		wantResponse(t, r.sendLocally("POST /lookup", "proxy.example"), 403)
+		wantResponse(t, r.sendLocally("POST /clear", "localhost", "Origin", "https://ui.example",
+			"Sec-Fetch-Site", "same-origin"), 403)
+	}
+	for text, want := range map[string]int{"proxy.example": 1, "ui.example": 1, "--page-names": 2} {
+		if got := strings.Count(log.String(), text); got != want {
+			t.Errorf("got %q %d times, want %d, in the log:\n%s", text, got, want, &log)
+		}
+	}
+
+	log.Reset()
+	for i := range 500 {
+		wantResponse(t, r.sendLocally("GET /instances", fmt.Sprint(strings.Repeat("x.", i), "example.org")), 403)
+		wantResponse(t, r.sendLocally("GET /instances", fmt.Sprint(i, strings.Repeat(".x", 2000))), 403)
+	}
+	if log.Len() > 10_000 {
+		t.Errorf("got %d bytes in the log after many names, want a few short lines", log.Len())
 	}
 }
 

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"fmt"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -19,15 +20,25 @@ func (s *Server) checkHost(r *http.Request, role access.Role) error {
 		return nil
 	}
 	if role > access.Read && rest.IsWriteFromUntrustedPage(r, s.PageNames) {
+		s.logRefusedHost(r, "origin", r.Header.Get("Origin"))
 		return &rest.Problem{Code: codeForbidden, Detail: "without API tokens, the web UI can send write " +
 			"requests only from known host names; add this host name to --page-names"}
 	}
 	isChecked := rest.IsFromPlainPage(r) || s.ListensOnLoopback() && isDirectLocalClient(r)
 	if isChecked && !rest.IsTrustedHost(r.Context(), r.Host, s.PageNames) {
+		s.logRefusedHost(r, "host", r.Host)
 		return rest.Problemf(codeForbidden, "this replica has no authentication, and does not know the host name "+
 			"in %.300q; use its IP address, or add the name to --page-names", r.Host)
 	}
 	return nil
+}
+
+// logRefusedHost tells the operator, who may never see the response that a router or a proxy gets. The name
+// comes from the given header.
+func (s *Server) logRefusedHost(r *http.Request, header, name string) {
+	name = fmt.Sprintf("%.300s", name)
+	s.refusedHostLog.Log(s.Logger.Warn, name, "refused a request with an unknown host name", header, name,
+		"client", r.RemoteAddr, "hint", "if the name is yours, add it to --page-names")
 }
 
 // acceptsHost reports whether checkHost accepts every request for a host that does not come from a browser.
