@@ -12,7 +12,8 @@ import (
 // A purge lists the stores that LMCache can list, and deletes what it finds through the server that has listed it.
 //
 // It lists a shared pool in full through every server. No sample can show that two servers see the same bucket: a
-// mirror has the same pages, except for the objects that a delete has not reached.
+// mirror has the same pages, except for the objects that a delete has not reached. And a newer LMCache may list objects
+// whose names an older one cannot read.
 
 const (
 	// maxListedPools is the number of pools that a purge lists at once, and maxListers that of the servers of each.
@@ -93,11 +94,8 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 	i.ambiguous = 0
 	i.guessed = nil
 	names := p.resolverFor(i)
-	skipped := false
 	for {
-		page := &plan.List{
-			Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token, FindSkipped: !skipped,
-		}
+		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend), Token: token}
 		t.Do(page)
 		pause := purgeRetryDelay
 		switch {
@@ -105,11 +103,10 @@ func (p *purger) list(t *plan.Task, i *inspection, deletes bool) error {
 			if err := p.readPage(t, i, page, names, deletes); err != nil {
 				return err
 			}
-			skipped = skipped || page.Skipped
 			if page.Next == "" {
 				i.done = true
 				i.at = p.Now()
-				i.err = p.listingGap(names, skipped)
+				i.err = p.listingGap(names)
 				return nil
 			}
 			token = page.Next

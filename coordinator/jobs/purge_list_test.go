@@ -23,7 +23,8 @@ func (runningPurge) Load() (directory.Job, bool) {
 	return directory.Job{Kind: registry.CommandPurge}, true
 }
 
-// Servers a and b see one bucket. c and d see a large mirror of it, which differs only in its last object.
+// Servers a and b see one bucket. c and d see a large mirror of it, which differs only in its last object, or
+// run a newer LMCache, which can read that object's name.
 func TestListPools_ListsThroughEveryServer(t *testing.T) {
 	const pageKeys, pages = 5000, 12
 	var inspections []*inspection

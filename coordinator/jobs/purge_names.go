@@ -20,7 +20,7 @@ func (p *purger) resolverFor(i *inspection) *spelling.Resolver {
 	return p.Inspector.Spellings.Resolver(p.Inspector.Directory(), i.pool, i.server.ID)
 }
 
-// observeNames reads the first page of each pool before the deletes, if it matters how the store treats names. The
+// observeNames reads the first objects of each pool before the deletes, if it matters how the store treats names. The
 // purged objects may be the only evidence that it preserves them, and paths sort before letters and digits. After a
 // failure, the purge only lacks that evidence.
 func (p *purger) observeNames(t *plan.Task) {
@@ -34,6 +34,10 @@ func (p *purger) observeNames(t *plan.Task) {
 		names := p.resolverFor(i)
 		page := &plan.List{Server: i.server, Adapter: topology.Type(i.pool.Backend)}
 		t.Do(page)
+		for page.Err == nil && len(page.Objects) == 0 && page.Next != "" && p.sleep(t, listPageDelay) == nil {
+			page = &plan.List{Server: page.Server, Adapter: page.Adapter, Token: page.Next}
+			t.Do(page)
+		}
 		for _, object := range page.Objects {
 			names.Resolve(object.Key)
 		}
@@ -53,10 +57,7 @@ func (p *purger) modelOutsideBucket() string {
 }
 
 // listingGap returns why a complete listing may have missed objects of the purge, or "".
-func (p *purger) listingGap(names *spelling.Resolver, skipped bool) string {
-	if skipped {
-		return "the bucket has objects whose names the server cannot read; remove them, or give LMCache its own bucket"
-	}
+func (p *purger) listingGap(names *spelling.Resolver) string {
 	model := p.modelOutsideBucket()
 	if model == "" || names.PreservesNames() {
 		return ""

@@ -13,19 +13,16 @@ type ListAdapters struct {
 	Err   error    // an *Error
 }
 
-// List requests one page of the keys in a server's first L2 adapter of a type.
+// List requests one page of the keys in a server's first L2 adapter of a type. Any page may be short or empty: a store
+// may return fewer objects than requested, and LMCache leaves out those whose names it cannot read.
 type List struct {
 	Server  directory.Server
 	Adapter string
 	Token   string // the Next of the previous page, or empty
-	// FindSkipped asks for Skipped, which can take two more requests.
-	FindSkipped bool
 
 	Objects []ListedObject
 	Next    string // empty on the last page
-	// Skipped is true if the page has objects that the server has left out, because it cannot read their names.
-	Skipped bool
-	Err     error // an *Error
+	Err     error  // an *Error
 }
 
 // ListedObject is a key in a listing, with its size in bytes.

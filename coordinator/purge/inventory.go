@@ -10,7 +10,8 @@ import (
 
 // Scope says what the verification of a purge covers.
 const Scope = "the memory of every registered MP server and the stores that those servers use, " +
-	"but not disks that have left the fleet, clones, snapshots, backups or a bucket's old versions"
+	"but not disks that have left the fleet, clones, snapshots, backups, a bucket's old versions, " +
+	"or objects that even a bucket's newest server cannot list"
 
 // Inspection records that a purge has looked at one storage through one server after its deletes.
 type Inspection struct {

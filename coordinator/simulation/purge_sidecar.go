@@ -32,6 +32,7 @@ func (s *session) startListAdapters(c *call, a *plan.ListAdapters) {
 }
 
 func (s *session) startList(c *call, a *plan.List) {
+	const afterEmptyPage = "\x00"
 	s.send(c, request{
 		to: s.w.server(a.Server.ID), timeout: requestTimeout,
 		handle: func(p *process) func() {
@@ -40,8 +41,13 @@ func (s *session) startList(c *call, a *plan.List) {
 			}
 			objects := p.l2Files()
 			names := slices.Sorted(maps.Keys(objects))
-			from, _ := slices.BinarySearch(names, a.Token)
+			token, wasEmpty := strings.CutPrefix(a.Token, afterEmptyPage)
+			from, _ := slices.BinarySearch(names, token)
 			return func() {
+				if p.listsEmptyPages && !wasEmpty {
+					a.Next = afterEmptyPage + token
+					return
+				}
 				for _, name := range names[from:min(from+listPageKeys, len(names))] {
 					key := keyOf(objects[name], p.ranks())
 					if p.cleansNames && strings.HasPrefix(key.Model, "../") {
@@ -81,8 +87,6 @@ func (s *server) leaveTemporaryFile(o mpmodel.Object) {
 
 // sidecar runs a diskscan.Sidecar as kvctrld scan --every 1h does. It is that sidecar's directory and its Purges.
 type sidecar struct {
-	knowsNoVariants bool // it runs release 0.15
-
 	*scanner
 	location diskscan.Location
 	// wrongMount is true if the sidecar sees an empty directory instead of the disk.
@@ -220,9 +224,6 @@ func (sc *sidecar) CheckIn(checkIn diskscan.CheckIn) ([]diskscan.Search, error) 
 	leader := sc.w.cluster.leader
 	if err != nil || sc.partitioned || leader == nil || leader.inspector == nil {
 		return nil, errSidecarCutOff
-	}
-	for i := range checkIn.Results {
-		checkIn.Results[i].AllVariants = checkIn.Results[i].AllVariants && !sc.knowsNoVariants
 	}
 	open := leader.inspector.CheckIn(checkIn)
 	if !sc.reliable && sc.random.oneIn(10) {

@@ -134,13 +134,22 @@ func TestPurge_IsNotVerifiedForAPathThatMayLeaveTheBucket(t *testing.T) {
 	}
 }
 
-func TestPurge_OfAModelIsNotVerifiedByAnAgentThatKnowsNoVariants(t *testing.T) {
-	s, server := newSinglePoolScript(t, "fs")
-	s.fill(server, 1)
-	s.addSidecar(server, func(sc *sidecar) { sc.knowsNoVariants = true })
-	s.wantPurgeOf(purge.Filter{Model: dense.Model}, "success, not_listed mp-2/fs")
-	s.wantUnverified("mp-2/fs")
+// Only the first objects show that the bucket preserves names, and only a listing finds the unreported ones.
+func TestPurge_IsVerifiedAcrossEmptyPages(t *testing.T) {
+	for _, model := range []string{"m", "../m"} {
+		t.Run(model, func(t *testing.T) {
+			s, server := newBucketScript(t, false, model)
+			server.listsEmptyPages = true
+			if model == "m" {
+				s.startWithOldObjects(server, model)
+			} else {
+				s.startWithOldObjects(server)
+			}
+			s.storeInBucket(server, model, "", 2)
 
-	s.wantPurgeOf(purge.Filter{BySalt: true}, "success")
-	s.wantVerified()
+			s.wantPurgeOf(purge.Filter{Model: model}, "success")
+			s.wantVerified()
+			s.wantInL2(server, 0)
+		})
+	}
 }

@@ -53,6 +53,8 @@ type server struct {
 
 	// cleansNames makes the server's bucket list names as MinIO and SeaweedFS do.
 	cleansNames bool
+	// listsEmptyPages puts an empty page before every page of a listing, as S3 may.
+	listsEmptyPages bool
 	// relayedUntil is when the last report of a backlog arrives. No later report overtakes it.
 	relayedUntil time.Duration
 	// hasMissedReports is true once any of its cache events has been lost or delayed. A crash loses the latest ones.
