@@ -135,8 +135,8 @@ func (c *serverCheck) findings() (all []problem.Finding) {
 	}
 	// The plugin gives every engine a suffix.
 	if i := slices.IndexFunc(c.engines, func(e attached.Engine) bool { return e.Suffix == "" }); i >= 0 {
-		add(problem.PluginMissing.Newf("an engine of %.100q lacks the engine plugin, or has one before 0.16, so if "+
-			"it is vLLM, it can give wrong answers", c.engines[i].Model).NoticeIf(!c.requiresPlugin))
+		add(problem.PluginMissing.Newf("an engine of %.100q lacks the engine plugin, so if it is vLLM, it can give "+
+			"wrong answers", c.engines[i].Model).NoticeIf(!c.requiresPlugin))
 	}
 	if f, found := checkVersion(c.probe.Version); found {
 		add(f)

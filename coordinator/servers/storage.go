@@ -39,7 +39,7 @@ func (c *Commander) LocalStorageReport() l2policy.Report {
 }
 
 // StorageReport returns the leader's LocalStorageReport. Unless allPools is true, it may omit the pools without a
-// problem. It fails if there is no leader, or if the leader runs version 0.4 or older.
+// problem. It fails if there is no leader.
 func (c *Commander) StorageReport(ctx context.Context, allPools bool) (report l2policy.Report, err error) {
 	if c.opts.Leader.IsLeader() {
 		return c.LocalStorageReport(), nil

@@ -26,7 +26,6 @@ type Health struct {
 	// ShedsClients is true if it turns its clients away because of that wait.
 	ShedsClients bool `json:"sheds_clients,omitempty"`
 	// ProposalLatency is how long its slowest recent proposal as the leader has taken, or 0 if that is not unusual.
-	// Releases before 0.12 do not report it.
 	ProposalLatency time.Duration `json:"proposal_latency_ns,omitempty"`
 
 	// The remaining fields are observations of the replica that returns the Health.

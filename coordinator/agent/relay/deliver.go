@@ -164,7 +164,7 @@ func (r *Relay) post(ctx context.Context, replica *url.URL, c credential, body *
 		return err
 	}
 	if r.plainUntil.IsZero() {
-		r.Logger.Info("sending events uncompressed; the replica may be older than 0.9.0",
+		r.Logger.Info("sending events uncompressed; a proxy may reject compressed requests",
 			"replica", replica.String(), "reason", compressedErr)
 	}
 	r.plainUntil = time.Now().Add(plainPeriod)

@@ -60,7 +60,7 @@ func (s *replicaSet) postEvents(ctx context.Context, replica *url.URL, c credent
 	return err
 }
 
-// errCompressedRejected marks a response that may only mean that the replica, or a proxy, does not understand zstd.
+// errCompressedRejected marks a response that may only mean that a proxy does not understand zstd.
 var errCompressedRejected = errors.New("compressed events were refused")
 
 // errProxyLimit means that a proxy in front of the replica has responded with 413.

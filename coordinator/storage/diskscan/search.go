@@ -29,7 +29,7 @@ type SearchResult struct {
 	// Leftovers counts the leftovers that match or whose names cannot be read, and Leftover is the path of the first.
 	Leftovers int64  `json:"leftovers"`
 	Leftover  string `json:"first_leftover,omitempty"`
-	// AllVariants is true if the search has covered every suffix of its model, as it does from release 0.16 on.
+	// AllVariants is true for a model's search. Only a leader of 0.17 reads it, and otherwise rejects the result.
 	AllVariants bool `json:"all_variants,omitempty"`
 	// Error is set if the scan proves nothing.
 	Error string `json:"error,omitempty"`

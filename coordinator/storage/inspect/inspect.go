@@ -14,9 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/storage/spelling"
 )
 
-// errOldAgent replaces the result of a search for a model that may have missed the files of its variants.
-const errOldAgent = "its agent is too old to find the model's variants; upgrade the agent to 0.16 or later"
-
 // Inspector holds the open searches of the running purges. Its methods may be called from any goroutine.
 type Inspector struct {
 	// Spellings holds what the listings of purges have shown about each store's names.
@@ -94,9 +91,6 @@ func (in *Inspector) CheckIn(c diskscan.CheckIn) []diskscan.Search {
 		for _, result := range c.Results {
 			// A sidecar that does not know its adapter can only have failed.
 			isValid := result.ID == s.ID && (c.Adapter != "" || result.Error != "")
-			if s.Model != "" && result.Error == "" && !result.AllVariants {
-				result.Error = errOldAgent
-			}
 			if isValid && (sidecar.Result == nil || sidecar.Result.Error != "") {
 				sidecar.Result = &result
 			}
