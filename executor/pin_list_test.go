@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -118,7 +119,7 @@ func TestPins_FailsUnlessEveryRankLists(t *testing.T) {
 		response   lmcache.Message // of rank 1
 		code, text string
 	}{
-		{name: "older plugin", older: true, code: "plugin_required", text: "version 0.15"},
+		{name: "older plugin", older: true, code: "plugin_required", text: "version " + supported.Plugin},
 		{name: "hung", code: "timeout", text: `"a"/1 did not respond`},
 		{name: "error", response: &lmcache.ErrorMsg{Error: "broken"}, code: "worker_error", text: "broken"},
 		{name: "no list", response: &lmcache.PinWorkerRetMsg{}, code: "bad_answer", text: "missing"},

@@ -1,5 +1,5 @@
 // Package lmcache implements LMCache's protocol: the messages between cache controller,
-// workers and orchestrators in all releases from 0.3.3 to 0.5.7, and the chunk hashes that
+// workers and orchestrators in all releases from 0.3.3 onward, and the chunk hashes that
 // turn tokens into the keys in these messages. It is pure: it does no I/O, reads no clock,
 // starts no goroutine, logs nothing, and knows nothing of this program's state, sockets or
 // cluster. Everything in it may be called from any goroutine, except where a type says

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -63,8 +64,8 @@ func (x *explainer) checkIgnoredScope(found *promptkeys.Finding) {
 		}
 	}
 	if len(names) > 0 {
-		x.Reasons.Add("scope_ignored", "Install version 0.15 or later of the engine plugin kvctrl-lmcache, and "+
-			"restart the engine.",
+		x.Reasons.Add("scope_ignored", "Install version "+supported.Plugin+" or later of the engine plugin "+
+			"kvctrl-lmcache, and restart the engine.",
 			"the chunks at %s may be those of another tenant or adapter, because such an engine is not known to "+
 				"keep them apart", replica.List(names))
 	}

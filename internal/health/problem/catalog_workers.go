@@ -122,7 +122,7 @@ var (
 	})
 	AsyncLoading = Workers.define(Type{
 		Code: "async_loading", Severity: Urgent,
-		Cause: "An engine has `enable_async_loading` without the [plugin](engine-plugin.md) of 0.15 or later, so " +
+		Cause: "An engine has `enable_async_loading`, and no [plugin](engine-plugin.md) has replaced it, so " +
 			"vLLM can [give wrong answers](without-plugin.md#in-process-mode)",
 		Remedy: "install or upgrade kvctrl-lmcache in vLLM's environment, or remove enable_async_loading from its " +
 			"LMCache settings. Then restart it",

@@ -5,6 +5,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 )
 
 // The protocol versions that an engine announces in its registration and heartbeats. Each includes the earlier ones.
@@ -20,12 +22,13 @@ const (
 )
 
 // IsOutdated reports whether a protocol version is known, and lacks a repair of wrong answers. 0 is unknown.
+// supported.Plugin is the first version of the plugin that is not.
 func IsOutdated(protocol int64) bool { return protocol > 0 && protocol < Reports }
 
 // OutdatedAdvice tells an operator what to do about an outdated plugin, and why.
 const OutdatedAdvice = "upgrade kvctrl-lmcache in vLLM's environment on every node of the engine, and restart it. " +
-	"With a plugin older than 0.17, cache hits can give wrong answers, and anyone who reaches the engine's P2P port " +
-	"can run code in it"
+	"With a plugin older than " + supported.Plugin + ", cache hits can give wrong answers, and anyone who reaches " +
+	"the engine's P2P port can run code in it"
 
 // Pin is the location field of a PinWorkerMsg. Each option is a suffix of the location, so an engine that does not
 // understand it finds no such location and pins nothing. It would ignore an additional field, and pin forever.

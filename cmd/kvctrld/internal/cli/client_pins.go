@@ -16,6 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 )
 
 // This file has the pins command, which lists the pins of both planes.
@@ -188,9 +189,9 @@ func (c *pinsCommand) enginePins() (lists []httpapi.Pins, unlisted int) {
 		}
 	}
 	if len(older) > 0 {
-		warnf(c.Command, "the pins of %s, such as %q, are not listed, because that needs version 0.15 or later of the "+
-			"plugin kvctrl-lmcache; kvctrld events shows the pins that were sent",
-			plural.Count(len(older), "engine"), older[0])
+		warnf(c.Command, "the pins of %s, such as %q, are not listed, because the plugin kvctrl-lmcache is missing or "+
+			"too old; install version %s or later, or see kvctrld events for the pins that were sent",
+			plural.Count(len(older), "engine"), older[0], supported.Plugin)
 	}
 	lists = slices.DeleteFunc(lists, func(list httpapi.Pins) bool { return list.Total == 0 })
 	slices.SortFunc(lists, func(a, b httpapi.Pins) int { return cmp.Compare(a.Instance, b.Instance) })

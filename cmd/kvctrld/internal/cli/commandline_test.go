@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/settings"
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 )
 
 func TestVersion_PrintsFormatLevelsAndGoVersion(t *testing.T) {
@@ -14,6 +15,11 @@ func TestVersion_PrintsFormatLevelsAndGoVersion(t *testing.T) {
 		code, stdout, _ := kvctrld(args)
 		if code != 0 || !strings.Contains(stdout, "format levels 1 to ") || !strings.Contains(stdout, "go1.") {
 			t.Errorf("%s: got exit code %d and %q, want 0, the format levels and the Go version", args, code, stdout)
+		}
+		for _, release := range supported.Releases() {
+			if !strings.Contains(stdout, release.LMCache) {
+				t.Errorf("%s: got %q, want LMCache %s", args, stdout, release.LMCache)
+			}
 		}
 	}
 }

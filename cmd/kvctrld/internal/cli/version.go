@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -28,11 +29,13 @@ func newVersion() *cobra.Command {
 	}
 }
 
-// versionText returns the output of kvctrld version: the build, and the supported protocols and format levels.
+// versionText returns the output of kvctrld version: the build, and the supported releases and format levels.
 func versionText() string {
 	build := currentBuild()
-	return fmt.Sprintf("kvctrld %s (%s) %s\nLMCache worker protocol 0.3.3 to 0.5.7\nformat levels %d to %d\n",
-		build.version, build.commit, runtime.Version(), registry.OldestLevel, registry.NewestLevel)
+	return fmt.Sprintf("kvctrld %s (%s) %s\nLMCache %s (worker protocol %s to %s)\nformat levels %d to %d\n",
+		build.version, build.commit, runtime.Version(),
+		supported.List(), supported.OldestProtocol, supported.Newest().LMCache,
+		registry.OldestLevel, registry.NewestLevel)
 }
 
 // buildID identifies a kvctrld binary.

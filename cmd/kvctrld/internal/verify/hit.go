@@ -1,11 +1,16 @@
 package verify
 
-import "context"
+import (
+	"context"
+
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
+)
 
 // This file has the hit check.
 
 const (
-	installPlugin = "Install version 0.15 or later of the engine plugin kvctrl-lmcache, and restart the engine."
+	installPlugin = "Install version " + supported.Plugin + " or later of the engine plugin kvctrl-lmcache, " +
+		"and restart the engine."
 	stopTraffic   = "Take the engine out of service, because its cache hits give wrong answers. "
 	retryWhenIdle = "Run the command again when the engine is idle."
 )

@@ -15,6 +15,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 )
 
 // expect checks an engine's result, and that its checks, as lines of "name result: detail advice", contain some texts.
@@ -80,7 +82,7 @@ func TestRun_HealthyEnginesPass(t *testing.T) {
 }
 
 func TestRun_Hit(t *testing.T) {
-	const wrong, upgrade = "hit failed: the output is wrong", "Install version 0.15"
+	const wrong, upgrade = "hit failed: the output is wrong", "Install version " + supported.Plugin
 	for _, tt := range []struct {
 		name   string
 		engine *fakeEngine

@@ -14,7 +14,7 @@ const timeout = "2s"; // A busy engine must not hold up the rest of its page.
 
 // loadPins returns the response of GET /pins, or {unknown} with the reason why there is none.
 export async function loadPins(engine) {
-  if (!hasPlugin(engine)) return {unknown: "Listing them needs version 0.15 or later of the plugin kvctrl-lmcache."};
+  if (!hasPlugin(engine)) return {unknown: "To list them, install or upgrade the plugin kvctrl-lmcache."};
   return get("/pins", {instance_id: engine.instance_id, limit, timeout}).catch(error => {
     if (!(error instanceof ApiError) || error.status === 401) throw error;
     return {unknown: error.message};
