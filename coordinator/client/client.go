@@ -57,6 +57,8 @@ type Client struct {
 	statuses *sampler[statusSource, *serverStatus]
 	// prefetches holds the prefetches that still need a poll. Copies of the client share it.
 	prefetches *prefetchRecords
+	// unsupported holds the servers whose deletes have no outcome. Copies of the client share it.
+	unsupported *unsupportedServers
 }
 
 // New returns a client that sends key as a bearer token, unless key is empty. If transport is nil, the client
@@ -74,10 +76,11 @@ func New(key string, transport http.RoundTripper) *Client {
 	}
 	limits := share.Limits{Of: "requests in flight", Total: maxRequestsInFlight, PerMember: maxConnsPerServer}
 	return &Client{
-		apiKey:     key,
-		slots:      share.NewSemaphore(limits),
-		statuses:   newSampler[statusSource, *serverStatus](statusSpacing, maxStatusesInFlight),
-		prefetches: &prefetchRecords{byID: map[prefetchID]prefetchRecord{}},
+		apiKey:      key,
+		slots:       share.NewSemaphore(limits),
+		statuses:    newSampler[statusSource, *serverStatus](statusSpacing, maxStatusesInFlight),
+		prefetches:  &prefetchRecords{byID: map[prefetchID]prefetchRecord{}},
+		unsupported: &unsupportedServers{byID: map[string]unsupportedServer{}},
 		http: &http.Client{
 			Transport: transport,
 			// Following a redirect would send the API key to another host.

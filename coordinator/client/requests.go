@@ -52,14 +52,18 @@ func (c *Client) Delete(ctx context.Context, server directory.Server, d plan.Del
 		}
 	}
 	var body struct {
-		Deleted *int64
-		Skipped int64
-		OK      *bool
-		Error   string
+		Deleted  *int64
+		Accepted *int64
+		Skipped  int64
+		OK       *bool
+		Error    string
 	}
 	resp, err := c.requestJSON(ctx, server, http.MethodDelete, "/cache/objects", nil, request, &body)
 	if err != nil {
 		return Deleted{}, err
+	}
+	if body.Deleted == nil && body.Accepted != nil {
+		return Deleted{}, c.refuseAcceptedDelete(ctx, server, resp)
 	}
 	if body.Deleted == nil {
 		return Deleted{}, errorf(plan.BadResponse, "the response has no count of deleted keys: %s", resp.detail())
