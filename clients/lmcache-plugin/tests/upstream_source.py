@@ -6,6 +6,7 @@ import hashlib
 import importlib.util
 from collections.abc import Iterator
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -63,6 +64,12 @@ class Source:
         """Returns the modules that define a class and its bases."""
         return {definition.module.name}.union(*map(self.modules_of, self._bases(definition)))
 
+    def owners(self, module: str, pattern: str) -> list[str]:
+        """Returns the classes, functions and variables of a module that define a matching name, or that have one themselves."""
+        found = self._module(module)
+        return sorted({owner for statement in (_statements(found.tree) if found else ()) for owner in _names(statement)
+                       if any(fnmatchcase(name, pattern) for name in (owner, *_defined_in(statement)))})
+
     def _read(self, name: str) -> Module | None:
         base = self.root.joinpath(*name.split("."))
         for path in base / "__init__.py", base.with_suffix(".py"), base.with_suffix(".pyi"):
@@ -109,3 +116,16 @@ def _names(statement: ast.stmt) -> list[str]:
         return [statement.name]
     targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target] if isinstance(statement, ast.AnnAssign) else []
     return [node.id for target in targets for node in ast.walk(target) if isinstance(node, ast.Name)]
+
+
+def _defined_in(statement: ast.stmt) -> Iterator[str]:
+    """Yields a class's members, the attributes that code sets or registers with PyTorch, and the keys of a table of settings."""
+    if isinstance(statement, ast.ClassDef):
+        yield from (name for member in _statements(statement) for name in _names(member))
+    for node in ast.walk(statement):
+        match node:
+            case (ast.Attribute(attr=name, ctx=ast.Store())
+                  | ast.Call(func=ast.Attribute(attr="register_buffer" | "register_parameter"), args=[ast.Constant(str(name)), *_])):
+                yield name
+    if isinstance(statement, ast.Assign | ast.AnnAssign) and isinstance(statement.value, ast.Dict):
+        yield from (key.value for key in statement.value.keys if isinstance(key, ast.Constant) and isinstance(key.value, str))

@@ -103,9 +103,9 @@ class Supply(Require):
 class Repair:
     """A bug of LMCache or vLLM, and the patches that repair it."""
 
-    def __init__(self, when: When, bug: str, *patches: Require, only: tuple[str, ...] = ()) -> None:
-        """only lists the releases of LMCache that need these patches, unless all do."""
-        self.when, self.bug, self.patches, self._only = when, bug, patches, only
+    def __init__(self, when: When, bug: str, *patches: Require, not_for: tuple[str, ...] = ()) -> None:
+        """not_for lists the releases of LMCache that do not need these patches. Every other one gets them, including a new one."""
+        self.when, self.bug, self.patches, self.not_for = when, bug, patches, not_for
 
     def is_for(self, release: _upstream.Release) -> bool:
-        return not self._only or release.lmcache in self._only
+        return release.lmcache not in self.not_for

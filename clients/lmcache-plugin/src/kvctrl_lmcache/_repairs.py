@@ -8,7 +8,8 @@ PROTOCOL = 8
 
 ENGINE, CONNECTOR, MP, EARLY = When.ENGINE, When.CONNECTOR, When.MP, When.EARLY
 GUARD = EARLY | When.ANY_RELEASE
-BEFORE_0_6, SINCE_0_6 = ("0.5.6", "0.5.7.post1"), ("0.6.0",)
+# A release joins these only after a review of each row that names them.
+V0_5, V0_6 = ("0.5.6", "0.5.7.post1"), ("0.6.0",)
 
 REPAIRS = (
     # The start of an engine
@@ -183,9 +184,9 @@ REPAIRS = (
     Repair(CONNECTOR, "Without PYTHONHASHSEED, each process has other keys",
            Wrap("token_database.ChunkedTokenDatabase.__init__", "_worker._hashing.create_database", "token_database")),
     Repair(CONNECTOR, "With MLA and pipeline stages, LMCache overrides save_only_first_rank, but gives commands only to the first rank",
-           Wrap("adapter_utils.align_mla_rank_dedup_with_pp", "_worker._mla.align_with_stages"), only=SINCE_0_6),
+           Wrap("adapter_utils.align_mla_rank_dedup_with_pp", "_worker._mla.align_with_stages"), not_for=V0_5),
     Repair(CONNECTOR, "LMCache's own reset also follows every pause, runs only at a later step, and keeps the disk and the pinned chunks",
-           Wrap("LMCacheConnectorV1Impl.reset_cache", "_sharing._reset.skip_lmcaches_reset"), only=SINCE_0_6),
+           Wrap("LMCacheConnectorV1Impl.reset_cache", "_sharing._reset.skip_lmcaches_reset"), not_for=V0_5),
     Repair(CONNECTOR, "Lookups cannot reach the ranks on other machines (LMCache issue 2755)",
            Wrap("ZmqReqRepClientTransport.__init__", "_worker._nodes.create_sender"),
            Wrap("ZmqReqRepClientTransport._create_socket", "_worker._nodes.create_socket"),
@@ -251,7 +252,7 @@ REPAIRS = (
     Repair(MP, "Garbage is stored from before a sliding window",
            Wrap("LMCacheMPRequestMetadata.GetStoreMetadata", "_mp._mp_connector.get_store_metadata")),
     Repair(MP, "The same with lmcache.mp.save_unfull_chunk",
-           Wrap("LMCacheMPRequestMetadata.GetUnfullChunkStoreMetadata", "_mp._mp_connector.get_unfull_stores"), only=SINCE_0_6),
+           Wrap("LMCacheMPRequestMetadata.GetUnfullChunkStoreMetadata", "_mp._mp_connector.get_unfull_stores"), not_for=V0_5),
     Repair(MP, "Blocks that vLLM frees during a request, or after a failed heartbeat, are reused while the server copies them (compare "
                "LMCache issue 5001). A transfer that raises an exception in the server never ends",
            Wrap("LMCacheMPConnector.build_connector_meta", "_mp._held_blocks.build_connector_meta"),
@@ -277,7 +278,7 @@ REPAIRS = (
            Wrap("LMCacheMPWorkerAdapter.create_recorded_event", "_mp._recovery.create_recorded_event")),
     Repair(MP, "The same over ZMQ",
            Wrap("MessageQueueClient.cancel_streams", "_mp._recovery.cancel_streams"),
-           Wrap("MessageQueueClient.close", "_mp._recovery.close_queue"), only=BEFORE_0_6),
+           Wrap("MessageQueueClient.close", "_mp._recovery.close_queue"), not_for=V0_6),
     Repair(MP, "An engine that its server has dropped never caches again",
            Wrap("LMCacheMPWorkerAdapter.get_finished", "_mp._recovery.check_transfers"),
            Wrap("LMCacheMPWorkerAdapter.get_finished_with_lazy_offload", "_mp._recovery.check_transfers"),
@@ -291,10 +292,10 @@ REPAIRS = (
     Repair(MP, "A hit that is not loaded counts as computed, so a store can include tokens that are not",
            Wrap("LMCacheMPConnector.update_state_after_alloc", "_unloaded_hits.forget_mp_hit")),
     Repair(MP, "A request's kv_transfer_params crash the engine when it ends",
-           Wrap("LMCacheMPConnector.request_finished", "_mp._mp_connector.request_finished"), only=BEFORE_0_6),
+           Wrap("LMCacheMPConnector.request_finished", "_mp._mp_connector.request_finished"), not_for=V0_6),
     Repair(MP, "A request that ends during its load crashes the engine (LMCache issue 4938, vLLM issue 46240)",
            Wrap("Scheduler._free_request", "_mp._mp_connector.free_request"),
-           Wrap("Scheduler._update_from_kv_xfer_finished", "_mp._mp_connector.update_from_kv_xfer_finished"), only=BEFORE_0_6),
+           Wrap("Scheduler._update_from_kv_xfer_finished", "_mp._mp_connector.update_from_kv_xfer_finished"), not_for=V0_6),
     Repair(MP, "Not a bug: the settings against stores in the report for kvctrld verify",
            Wrap("LMCacheMPConnector.update_state_after_alloc", "_verify.update_mp_state_after_alloc")),
 )

@@ -12,6 +12,7 @@ from typing import Any
 class Release:
     lmcache: str
     vllm: tuple[str, ...]  # the tested releases. The first supports both modes.
+    without_mp: tuple[str, ...] = ()  # those of them that lack something which MP mode needs
     in_process: str | None = None  # the version of the package lmcache_inprocess, if that holds in-process mode
     replaces: tuple[str, ...] = ()  # the unsupported releases whose users should upgrade to it
     moved: Mapping[str, str] = field(default_factory=dict)  # the beginnings of the paths that differ from NAMES, and their replacements
@@ -23,7 +24,7 @@ class Release:
 
 # The first is the recommended one.
 RELEASES = (
-    Release("0.5.7.post1", vllm=("0.33.0", "0.36.0")),
+    Release("0.5.7.post1", vllm=("0.33.0", "0.36.0"), without_mp=("0.36.0",)),
     Release("0.6.0", vllm=("0.33.0",), in_process="0.1.0rc5", replaces=("0.5.8", "0.5.9"), moved={
         "lmcache.logging:": "lmcache.v1.common.logging:",
         "lmcache.utils:": "lmcache.inprocess.utils:",
@@ -32,6 +33,7 @@ RELEASES = (
         "lmcache.v1.multiprocess.custom_types:": "lmcache.v1.common.custom_types:",
         "lmcache.v1.multiprocess.futures:": "lmcache.v1.transport.futures:",
         "lmcache.v1.multiprocess.transfer_context.worker_transfer:": "lmcache.v1.client.worker_transfer:",
+        "lmcache.v1.multiprocess.transport.grpc_impl.client:": "lmcache.v1.client.transport.grpc_impl.client:",
     }),
     Release("0.5.6", vllm=("0.32.0",), moved={"lmcache.inprocess.": "lmcache."}),
 )
