@@ -83,13 +83,6 @@ var (
 		Cause:  "The server's [version](../overview.md#supported-versions) is untested or critically vulnerable",
 		Remedy: "use a tested version, or check that lookups, limits and purges work with this one",
 	})
-	UnsupportedDeletes = ServerSettings.define(Type{
-		Code: "unsupported_deletes", Severity: Urgent,
-		Cause: "The server has an [unsupported version](../overview.md#supported-versions) of LMCache, and its " +
-			"response to a delete has not said what it deleted. Deletes, purges, moves and drains fail",
-		Remedy: "install a supported version of LMCache on the server, and restart it (LMCache operator: set " +
-			"spec.image.tag, whose default is latest)",
-	})
 	RandomInstanceID = ServerSettings.define(Type{
 		Code: "random_instance_id", Severity: Notice,
 		Cause: "The server gets a new ID at each restart, so at a new IP address its local L2 chunks stay under " +
@@ -139,6 +132,13 @@ var (
 		Cause: "The server's deletes and prefetches keep getting `busy`, or fail: most of them for 15 s, or five " +
 			"in a row over 30 s or more",
 		Remedy: "see kvctrld events for the errors, and check the server's log",
+	})
+	UnsupportedDeletes = ServerHealth.define(Type{
+		Code: "unsupported_deletes", Severity: Urgent,
+		Cause: "The server has an [unsupported version](../overview.md#supported-versions) of LMCache, and its " +
+			"response to a delete has not said what it deleted. Deletes, purges, moves and drains fail",
+		Remedy: "install a supported version of LMCache on the server, and restart it (LMCache operator: set " +
+			"spec.image.tag, whose default is latest)",
 	})
 	Vanished = ServerHealth.define(Type{
 		Code: "vanished", Severity: Urgent,
