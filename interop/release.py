@@ -93,7 +93,7 @@ def prepare(version: str, venv: str) -> Release:
             venv += "-for-0.3"
     with _installing(venv):
         if not installed(venv):
-            _create(venv, _find_python(oldest, f"lmcache {version}"))
+            _create(venv, find_python(oldest, f"lmcache {version}"))
             print(f"installing lmcache {BASE} into {venv} (6 GB, a few minutes, once)", flush=True)
             _install(venv, f"lmcache=={BASE}")
     packages = None
@@ -108,7 +108,7 @@ def prepare_environment(venv: str, oldest_python: tuple[int, int], *packages: st
     """Installs packages into an environment of their own, and creates it if necessary."""
     with _installing(venv):
         if not os.path.exists(os.path.join(venv, "bin", "pip")):
-            _create(venv, _find_python(oldest_python, os.path.basename(venv)))
+            _create(venv, find_python(oldest_python, os.path.basename(venv)))
             print(f"installing {' '.join(packages)} into {venv} (a few minutes, once)", flush=True)
         _install(venv, *packages)
 
@@ -147,7 +147,7 @@ def installed(venv: str) -> bool:
     return answer.stdout.strip() == BASE
 
 
-def _find_python(oldest: tuple[int, int], user: str) -> str:
+def find_python(oldest: tuple[int, int], user: str) -> str:
     """Returns a Python for LMCache or production-stack. The one that runs the tests is too new for most of their releases."""
     candidates = ["python3.12", "python3.13", "python3.11", "python3.10"]
     pyenv = os.path.expanduser("~/.pyenv/versions")
