@@ -31,7 +31,7 @@ def main() -> int:
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     parts = select(args)
     binary = os.path.abspath(os.environ.get("KVCTRLD") or os.path.join(ROOT, "bin", "kvctrld"))
-    if not all(part.reference_for for part in parts) and not os.access(binary, os.X_OK):
+    if not args.install and not all(part.reference_for for part in parts) and not os.access(binary, os.X_OK):
         sys.exit(f"interop: no kvctrld at {binary}: build it first, or name it in KVCTRLD")
     venv = os.path.abspath(os.environ.get("KVCTRL_INTEROP_VENV") or os.path.join(ROOT, ".interop", "venv"))
     not_tested = 0 if os.environ.get("INTEROP_OPTIONAL") == "1" else EXIT_NOT_TESTED
@@ -41,22 +41,17 @@ def main() -> int:
         print(f"interop: {why}")
         return not_tested
     provided, missing = provide(parts, lmcache)
+    if args.install:
+        return not_tested if missing else 0
     if not (parts := [part for part in parts if all(need in provided for need in part.needs)]):
         return not_tested
 
     run_dir = tempfile.mkdtemp(prefix="kvctrl-interop-")
     ports, answers, faults = Ports(), {}, []
     for part in parts:
-        for attempt in (1, 2):
-            os.mkdir(home := os.path.join(run_dir, f"{part.name}-{attempt}"))
-            fixture = part.fixture(Setup(binary, lmcache, ports, home, provided, is_alone=bool(args.only)))
-            answers[part.name], fault, cause = run(part.name, steps_of(part, provided), fixture)
-            # An engine sometimes misses a controller's answer: it has received it, but only notices it when it is
-            # stopped. The controller cannot change that, so the script starts again once. Errors of kvctrld itself are
-            # never retried.
-            if not fault or attempt == 2 or not (part.reference_for or isinstance(cause, TimeoutError)):
-                break
-            print(f"once more with fresh engines: {fault}", flush=True)
+        os.mkdir(home := os.path.join(run_dir, part.name))
+        fixture = part.fixture(Setup(binary, lmcache, ports, home, provided, is_alone=bool(args.only)))
+        answers[part.name], fault = run(part.name, steps_of(part, provided), fixture)
         if fault and not part.reference_for:
             faults.append(fault)
         elif fault and not answers[part.name]:
@@ -84,19 +79,19 @@ def main() -> int:
 def arguments() -> argparse.Namespace:
     listing = "\n".join(f"  {part.name:<21}{part.summary}" for part in PARTS)
     parser = argparse.ArgumentParser(description=__doc__, epilog=f"parts:\n{listing}", formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=[part.name for part in PARTS], metavar="PART", help="run one of the parts")
-    parser.add_argument("--plane", choices=["controller", "coordinator"], help="run the parts that CI runs for this plane")
-    parser.add_argument("--comparisons", action="store_true", help="run only the comparisons with LMCache's own controller and coordinator")
+    parser.add_argument("--only", choices=[part.name for part in PARTS], nargs="+", metavar="PART", help="run these parts")
+    parser.add_argument("--tier", choices=["gate", "nightly", "release"], default="nightly",
+                        help="run the parts of this tier. The default, nightly, includes those of the gate")
+    parser.add_argument("--install", action="store_true", help="only install what the parts need")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()
 
 
 def select(args: argparse.Namespace) -> list[Part]:
-    if args.comparisons:
-        return [part for part in PARTS if part.reference_for or any(other.reference_for == part.name for other in PARTS)]
     if args.only:
-        return [part for part in PARTS if part.name == args.only]
-    return [part for part in PARTS if (part.group == args.plane if args.plane else part.group != "on request")]
+        return [part for part in PARTS if part.name in args.only]
+    tiers = ("gate", "nightly") if args.tier == "nightly" else (args.tier,)  # The comparisons need the gate's parts.
+    return [part for part in PARTS if part.tier in tiers]
 
 
 def provide(parts: list[Part], lmcache: release.Release) -> tuple[dict[Need, Any], list[str]]:
@@ -126,7 +121,7 @@ def steps_of(part: Part, provided: dict[Need, Any]) -> Sequence[Step]:
 
 
 def run(name, steps, stand):
-    """Returns the answers by step and, if the script could not finish, the reason as text and the exception."""
+    """Returns the answers by step and, if the script could not finish, the reason."""
     answers, begun = {}, time.monotonic()
     try:
         for step in steps:
@@ -146,11 +141,11 @@ def run(name, steps, stand):
         traceback.print_exc()
         for process in Process.started:
             print(f"--- end of {process.log_path}\n" + "\n".join(process.log().splitlines()[-15:]))
-        return answers, fault, why
+        return answers, fault
     finally:
         end_all()
         stand.close()
-    return answers, None, None
+    return answers, None
 
 
 def compare(steps, answers, title):

@@ -142,8 +142,7 @@ class Part:
     needs: Sequence[Need]
     wants: Sequence[Need] = ()  # It also runs without these.
     conditional_steps: tuple[str, Need] | None = None  # Those whose IDs begin like this need one of them.
-    # CI runs a plane's parts for every change. Those without one run by default, and those on request only with --only.
-    group: Literal["controller", "coordinator", "on request"] | None = None
+    tier: Literal["gate", "nightly", "release"] = "nightly"  # The last is for parts that need an idle machine.
     reference_for: str | None = None  # It runs that part's steps with LMCache's own control plane, whose answers are recorded, not judged.
 
 
@@ -156,79 +155,79 @@ def _adapters(s: Setup) -> AdaptersFixture:
 
 def _storage_on_disk(adapter: str) -> Part:
     return Part(f"storage-{adapter}", f"a storage limit on {adapter}", steps_storage.STEPS,
-                lambda s: s.standalone(StorageFixture, Disk(adapter, os.path.join(s.home, "disk"))), [MP], [P2P], group="on request")
+                lambda s: s.standalone(StorageFixture, Disk(adapter, os.path.join(s.home, "disk"))), [MP], [P2P])
 
 
-def _zones(name: str, summary: str, *needs: Need, group: Literal["coordinator", "on request"] = "on request") -> Part:
+def _zones(name: str, summary: str, *needs: Need) -> Part:
     return Part(name, summary, steps_zones.SCRIPTS[name],
                 lambda s: ZonesFixture(s.binary, s.coordinator(ZONES_FLAGS), s.lmcache, s.ports, name, s.provided.get(RCLONE)),
-                [MP, *needs], [P2P], group=group)
+                [MP, *needs], [P2P])
 
 
 def _restarts(transport: str) -> Part:
     return Part(f"restarts-{transport}", f"restarts of P2P servers over {transport}", steps_restarts.STEPS,
-                lambda s: RestartsFixture(s.coordinators(), s.lmcache, s.ports, transport), [MP, P2P], group="on request")
+                lambda s: RestartsFixture(s.coordinators(), s.lmcache, s.ports, transport), [MP, P2P], tier="release")
 
 
 PARTS = (
     Part("kvctrld", "in-process engines with one replica", steps.STEPS,
-         lambda s: Stand(s.controller(), s.lmcache, s.ports), [P2P], group="controller"),
+         lambda s: Stand(s.controller(), s.lmcache, s.ports), [P2P], tier="gate"),
     Part("lmcache", "the same with LMCache's controller", steps.STEPS,
          lambda s: Stand(LMCacheController(s.lmcache, Endpoint.take(s.ports), s.home), s.lmcache, s.ports), [P2P], reference_for="kvctrld"),
     Part("gone", "an engine that is gone", steps_gone.STEPS,
-         lambda s: Stand(s.controller(), s.lmcache, s.ports, engines=3), [P2P], group="controller"),
+         lambda s: Stand(s.controller(), s.lmcache, s.ports, engines=3), [P2P]),
     Part("repair", "a link that loses messages", steps_repair.STEPS,  # It clears and moves on unmodified engines that keep storing.
-         lambda s: RepairStand(s.controller("--unsafe-commands"), s.lmcache, s.ports, 2), [P2P], group="controller"),
+         lambda s: RepairStand(s.controller("--unsafe-commands"), s.lmcache, s.ports, 2), [P2P]),
     Part("transfers", "transfers from disk and of compressed chunks", steps_transfers.STEPS,
-         lambda s: Stand(s.controller(), s.lmcache, s.ports), [P2P], [COMPRESSION], ("compressed", COMPRESSION), group="controller"),
+         lambda s: Stand(s.controller(), s.lmcache, s.ports), [P2P], [COMPRESSION], ("compressed", COMPRESSION)),
     Part("plugin", "the engine plugin", steps_plugin.STEPS,
-         lambda s: PluginFixture(s.controller(), s.lmcache, s.ports), [P2P, PLUGIN], group="controller"),
+         lambda s: PluginFixture(s.controller(), s.lmcache, s.ports), [P2P, PLUGIN]),
     Part("scaling", "autoscaling", steps_scaling.STEPS,
-         lambda s: s.standalone(ScalingFixture), [P2P, PLUGIN], group="controller"),
+         lambda s: s.standalone(ScalingFixture), [P2P, PLUGIN]),
     Part("networks", "engines on separate networks", steps_networks.STEPS,
-         lambda s: s.standalone(fixture_networks.NetworksFixture), [P2P, PLUGIN, NETWORKS], group="controller"),
+         lambda s: s.standalone(fixture_networks.NetworksFixture), [P2P, PLUGIN, NETWORKS]),
     Part("starts", "engines that start before the replicas", steps_starts.STEPS,
-         lambda s: StartsFixture(s.cluster(), s.lmcache, s.ports), [P2P, PLUGIN, HAPROXY], group="controller"),
+         lambda s: StartsFixture(s.cluster(), s.lmcache, s.ports), [P2P, PLUGIN, HAPROXY]),
     Part("coordinator", "MP servers with three coordinators, of which some are killed", steps_coordinator.STEPS,
          lambda s: CoordinatorFixture(Coordinators(s.binary, s.ports, s.home), s.lmcache, s.ports, s.provided.get(RCLONE)),
-         [MP], [RCLONE, P2P], ("p2p", P2P), group="coordinator"),
+         [MP], [RCLONE, P2P], ("p2p", P2P), tier="gate"),
     Part("lmcache-coordinator", "the same with LMCache's coordinator", steps_coordinator.STEPS,
          lambda s: CoordinatorFixture(LMCacheCoordinator(s.lmcache, Endpoint.take(s.ports), s.home), s.lmcache, s.ports, s.provided.get(RCLONE)),
          [MP], [RCLONE, P2P], ("p2p", P2P), reference_for="coordinator"),
     Part("adapters", "MP servers that share storages", steps_adapters.STEPS,
-         _adapters, [MP], [RCLONE, P2P, VALKEY], group="coordinator"),
+         _adapters, [MP], [RCLONE, P2P, VALKEY]),
     Part("jobs", "moves, drains and warm-ups", steps_jobs.STEPS,
-         lambda s: JobsFixture(s.coordinator(), s.lmcache, s.ports), [MP, P2P], group="coordinator"),
+         lambda s: JobsFixture(s.coordinator(), s.lmcache, s.ports), [MP, P2P]),
     Part("jobs-skip-l1", "the same with servers that do not keep what they read", steps_jobs.STEPS,
-         lambda s: JobsFixture(s.coordinator(), s.lmcache, s.ports, skip_l1=True), [MP, P2P, SKIP_L1], group="coordinator"),
+         lambda s: JobsFixture(s.coordinator(), s.lmcache, s.ports, skip_l1=True), [MP, P2P, SKIP_L1]),
     Part("gaps", "event gaps, with ten replica kills if it runs alone", steps_gaps.STEPS,
-         lambda s: GapsFixture(s.coordinators(), s.lmcache, s.ports, kills=10 if s.is_alone else 3), [MP], [P2P], group="coordinator"),
+         lambda s: GapsFixture(s.coordinators(), s.lmcache, s.ports, kills=10 if s.is_alone else 3), [MP], [P2P]),
     Part("hitrate", "the hit rate", steps_hitrate.STEPS,
-         lambda s: HitRateFixture(s.coordinators(), s.lmcache, s.ports), [MP, P2P], group="coordinator"),
+         lambda s: HitRateFixture(s.coordinators(), s.lmcache, s.ports), [MP, P2P]),
     Part("backlog", "relays with a backlog", steps_backlog.STEPS,
-         lambda s: s.standalone(BacklogFixture), [MP, P2P], group="on request"),
+         lambda s: s.standalone(BacklogFixture), [MP, P2P]),
     _storage_on_disk("fs"),
     _storage_on_disk("fs_native"),
     Part("storage-s3", "a storage limit on S3", steps_storage.STEPS,
-         lambda s: s.standalone(StorageFixture, bucket.Bucket(s.provided[RCLONE], s.ports, s.home)), [MP, RCLONE], [P2P], group="on request"),
+         lambda s: s.standalone(StorageFixture, bucket.Bucket(s.provided[RCLONE], s.ports, s.home)), [MP, RCLONE], [P2P]),
     Part("storage-valkey", "a storage limit on Valkey", steps_valkey.STEPS,
          lambda s: s.standalone(StorageFixture, pools.Valkey(s.provided[VALKEY], s.ports, s.home, steps_valkey.settings())),
-         [MP, VALKEY], [P2P], group="on request"),
+         [MP, VALKEY], [P2P]),
     Part("minio", "models with paths on MinIO", steps_minio.STEPS,
          lambda s: MinIOFixture(s.binary, s.coordinator(MINIO_FLAGS), s.lmcache, s.ports, minio.MinIO(s.provided[MINIO], s.ports, s.home)),
-         [MP, MINIO], [P2P], group="on request"),
-    _zones("zones-fs", "two zones with a directory each", group="coordinator"),
+         [MP, MINIO], [P2P]),
+    _zones("zones-fs", "two zones with a directory each"),
     _zones("zones-s3", "two zones with a bucket each", RCLONE),
     _zones("zones-shared", "two zones with a shared directory"),
     _zones("zones-undeclared", "the same, if it is not declared as shared"),
     _restarts("zmq"),
     _restarts("grpc"),
     Part("drains", "thirty drains", steps_drains.STEPS,
-         lambda s: s.standalone(DrainsFixture), [MP, P2P], group="on request"),
+         lambda s: s.standalone(DrainsFixture), [MP, P2P]),
     Part("purges", "purges under traffic and after an overflow", steps_purges.STEPS,
-         lambda s: s.standalone(PurgesFixture), [MP, P2P], group="on request"),
+         lambda s: s.standalone(PurgesFixture), [MP, P2P]),
     Part("cluster", "in-process engines with three replicas behind HAProxy, of which some are killed", steps_cluster.STEPS,
-         lambda s: ClusterStand(s.cluster(), s.lmcache, s.ports), [P2P, HAPROXY], group="controller"),
+         lambda s: ClusterStand(s.cluster(), s.lmcache, s.ports), [P2P, HAPROXY]),
     Part("soak", "the same with all replicas running, and busy engines", steps_soak.STEPS,
          lambda s: SoakStand(s.cluster("--set", "unsafe-commands=true"), s.lmcache, s.ports), [P2P, HAPROXY]),
 )

@@ -79,7 +79,7 @@ def test_fleet(run_dir: str) -> int:
     with open("/proc/self/cgroup") as file:
         hierarchies = {line.split(":")[1] for line in file}
     if os.getuid() != 0 or not hierarchies >= CGROUP_CONTROLLERS:
-        raise CannotHave("real kubelets need root, and cgroup v1 with one hierarchy for each controller; make interop-manifests does not")
+        raise CannotHave("real kubelets need root, and cgroup v1 with one hierarchy for each controller; PART=manifests does not")
     kvctrld = os.path.realpath(os.environ.get("KVCTRLD") or os.path.join(interop.ROOT, "bin", "kvctrld"))
     if not os.access(kvctrld, os.X_OK):
         sys.exit(f"interop: no kvctrld at {kvctrld}: run make build, or set KVCTRLD")
@@ -102,7 +102,7 @@ def test_fleet(run_dir: str) -> int:
 
 def run_steps(part: str, run_dir: str) -> int:
     fixture = FleetFixture(interop.ROOT, VENV, run_dir) if part == "fleet" else ManifestsFixture(interop.ROOT, run_dir)
-    answers, error, _ = interop.run(part, PARTS[part], fixture)
+    answers, error = interop.run(part, PARTS[part], fixture)
     failures = interop.compare(PARTS[part], {part: answers}, "Kubernetes") + ([error] if error else [])
     print("\n".join(f"FAILED {failure}" for failure in failures) or "all steps passed")
     return 1 if failures else 0

@@ -58,7 +58,7 @@ def main() -> None:
         print(f"not tested: LMCache's own MP server, because make interop has not installed it in {venv}")
         steps[:] = [step for step in steps if not step.id.startswith("real")]
     fixture = RoutersFixture(binary, haproxy, os.environ[PYTHON_VARIABLE], lmcache, Ports(), run_dir)
-    answers, error, _ = interop.run(NAME, steps, fixture)
+    answers, error = interop.run(NAME, steps, fixture)
     failures = interop.compare(steps, {NAME: answers}, "routers: " + ", ".join(routers.PACKAGES))
     if error:
         failures.append(error)

@@ -1,4 +1,4 @@
-"""make acceptance, make acceptance-recovery and make walkthrough. interop/README.md describes them."""
+"""make acceptance, which interop/README.md describes."""
 
 from __future__ import annotations
 
