@@ -1,3 +1,4 @@
+//test:tier gate
 package cluster
 
 import (

@@ -9,6 +9,8 @@ import (
 
 // TestSim_FailoverTime tests that a crashed leader is replaced almost immediately if its host refuses connections, and
 // right after the heartbeat timeout if the host is unreachable.
+//
+//test:tier gate
 func TestSim_FailoverTime(t *testing.T) {
 	for name, limit := range map[string]time.Duration{
 		"process exits": 200 * time.Millisecond,
@@ -44,6 +46,8 @@ func TestSim_FailoverTime(t *testing.T) {
 
 // TestSim_ConnectionResetsCauseNoElection tests that followers do not campaign while the leader still accepts new
 // connections.
+//
+//test:tier gate
 func TestSim_ConnectionResetsCauseNoElection(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 2, latency: time.Millisecond})
@@ -81,6 +85,8 @@ func TestNode_QuietWithoutMajority(t *testing.T) {
 
 // TestSim_RefusedDialsCauseNoElection tests that followers that cannot dial a slow leader do not campaign while some of
 // its connections remain open.
+//
+//test:tier gate
 func TestSim_RefusedDialsCauseNoElection(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond})

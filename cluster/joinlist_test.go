@@ -11,6 +11,8 @@ import (
 
 // TestSim_AllReplicasChangeAddress tests that replicas that all restart with their data at different addresses, like
 // recreated pods, find each other through --join and remain the same cluster.
+//
+//test:tier gate
 func TestSim_AllReplicasChangeAddress(t *testing.T) {
 	skipAddressChangeUnderRace(t)
 	for _, tt := range []struct {
@@ -49,6 +51,8 @@ func TestSim_AllReplicasChangeAddress(t *testing.T) {
 
 // TestSim_MemberReturnsToItsAddress tests that a replica that discovered a member at a new address stops using that
 // address when the member moves back, whether or not it is the leader at the time.
+//
+//test:tier gate
 func TestSim_MemberReturnsToItsAddress(t *testing.T) {
 	skipAddressChangeUnderRace(t)
 	for _, leaderID := range []string{"n1", "n3"} {

@@ -1,5 +1,6 @@
 //go:build !nosim
 
+//test:tier gate
 package cluster_test
 
 import (

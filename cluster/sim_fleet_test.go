@@ -36,6 +36,8 @@ type SimFleet interface {
 // TestSim_Fleet tests that the directory tracks what MP servers hold, despite partitions and crashes of the replicas.
 // The servers report to random replicas, restart (sometimes with their clock set back), deregister and expire. After
 // each cycle of faults, the directory must match their contents, except where it reports itself as incomplete.
+//
+//test:tier gate
 func TestSim_Fleet(t *testing.T) { forEachSeed(t, seeds{quick: 2, long: 2}, testFleet) }
 
 func testFleet(t *testing.T, seed uint64) {

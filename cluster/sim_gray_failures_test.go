@@ -17,6 +17,8 @@ import (
 // TestSim_GrayFailures tests the cluster with machines that misbehave without crashing, on top of the ordinary faults:
 // one clock jumps by up to a day, disks stall, and clones of the volumes run. Leases must expire on time, and no clone
 // may become a member or accept a write.
+//
+//test:tier gate
 func TestSim_GrayFailures(t *testing.T) { forEachSeed(t, seeds{quick: 2, long: 2}, testGrayFailures) }
 
 func testGrayFailures(t *testing.T, seed uint64) {

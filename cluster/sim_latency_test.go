@@ -10,6 +10,8 @@ import (
 // TestSim_EventVisibilityLatency tests that an event that arrives at a follower is soon applied on every replica. As in
 // package ingest, each replica has one batch in flight, and an event waits for the next one. Virtual time counts only
 // disk and network delays.
+//
+//test:tier gate
 func TestSim_EventVisibilityLatency(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		const batches = 500 // per replica

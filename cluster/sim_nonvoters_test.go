@@ -51,6 +51,8 @@ func (c *simCluster) checkNonVoters(nonVoters []*simReplica) error {
 
 // TestSim_NonVoters tests that remote non-voters serve fresh reads under load, but are never promoted, never count
 // toward the quorum, and never lead.
+//
+//test:tier gate
 func TestSim_NonVoters(t *testing.T) {
 	forEachSeed(t, seeds{quick: 2, long: 2}, func(t *testing.T, seed uint64) {
 		const latency = 20 * time.Millisecond
@@ -131,6 +133,8 @@ func TestSim_NonVoters(t *testing.T) {
 
 // TestSim_DistantNonVoterFallsBehind tests that a non-voter that cannot keep up reports its staleness, does not delay
 // commits, and catches up when the load ends. A replica receives 64 entries per round trip (docs/sizing.md#scaling).
+//
+//test:tier gate
 func TestSim_DistantNonVoterFallsBehind(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, latency: 100 * time.Microsecond, tune: noSnapshots})

@@ -19,8 +19,8 @@ import (
 // The simulated replicas run the real outbox, L2 repair and lease expiry. Those import package cluster, so its internal
 // tests cannot import them. L1 repair is off, because these servers have no prompts to probe; TestSim_Jobs covers it.
 //
-// make check runs no simulated cluster, and sets the tag nosim. The other tests of this package then do not import the
-// coordinator's planners, so an edit there does not repeat them.
+// make test runs no simulated cluster, and sets the tag nosim. The other tests of this package then do not import the
+// coordinator, which go test would have to compile again for them.
 func init() {
 	cluster.NewSimOutbox = func(n *cluster.Node, d *directory.Directory) cluster.SimOutbox {
 		return simOutbox{

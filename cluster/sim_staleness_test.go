@@ -12,6 +12,8 @@ import (
 // TestSim_StalenessIsAnUpperBound tests that no replica ever understates its staleness. The hard case is a leader that
 // hangs in a disk write: it cannot check its lease, so it still considers itself the leader while its successor
 // commits.
+//
+//test:tier gate
 func TestSim_StalenessIsAnUpperBound(t *testing.T) {
 	forEachSeed(t, seeds{quick: 2, long: 4}, testStalenessIsAnUpperBound)
 }

@@ -30,6 +30,8 @@ func (c *simCluster) waitFirstRead(node *simNode) (f Freshness, took time.Durati
 
 // TestSim_RestartedReplicaCatchesUpBeforeReads tests that a restarted replica's first read includes every write that
 // was acknowledged before it started.
+//
+//test:tier gate
 func TestSim_RestartedReplicaCatchesUpBeforeReads(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1, latency: time.Millisecond})
@@ -52,6 +54,8 @@ func TestSim_RestartedReplicaCatchesUpBeforeReads(t *testing.T) {
 
 // TestSim_LoneSurvivorServesReads tests that a replica that restarts without a quorum soon serves reads, from a state
 // at least as new as before its crash.
+//
+//test:tier gate
 func TestSim_LoneSurvivorServesReads(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 2, latency: time.Millisecond})
@@ -76,6 +80,8 @@ func TestSim_LoneSurvivorServesReads(t *testing.T) {
 
 // TestSim_DeposedLeaderCannotConfirmCatchUp tests that a starting replica does not trust the commit index of a leader
 // that a majority no longer confirms. That leader's disk hangs, so it has not noticed its successor.
+//
+//test:tier gate
 func TestSim_DeposedLeaderCannotConfirmCatchUp(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 5, replicas: 5, latency: time.Millisecond, tune: noSnapshots})
@@ -107,6 +113,8 @@ func TestSim_DeposedLeaderCannotConfirmCatchUp(t *testing.T) {
 
 // TestSim_UnknownCommitIndexBlocksReads tests that a replica whose stored commit index is missing, or does not match
 // its log, applies nothing and serves no reads until there is a leader.
+//
+//test:tier gate
 func TestSim_UnknownCommitIndexBlocksReads(t *testing.T) {
 	for name, record := range map[string]func(disk.EntryID) disk.EntryID{
 		"no record":    func(disk.EntryID) disk.EntryID { return disk.EntryID{} },

@@ -50,6 +50,8 @@ func forEachSeed(t *testing.T, count seeds, scenario func(t *testing.T, seed uin
 
 // TestSim_PartitionAndHeal tests state machine safety under random partitions and crashes. After each cycle of faults,
 // all replicas have the same state at the same index, and it contains every acknowledged write.
+//
+//test:tier gate
 func TestSim_PartitionAndHeal(t *testing.T) {
 	forEachSeed(t, seeds{quick: 2, long: 20}, func(t *testing.T, seed uint64) {
 		c := startSim(t, simOptions{

@@ -121,6 +121,8 @@ func TestCounters_BeforeStart(t *testing.T) {
 
 // TestSim_StatusIsTheLeadersView tests that all replicas agree on which members are down, even after a leader change,
 // and show no lag for healthy ones.
+//
+//test:tier gate
 func TestSim_StatusIsTheLeadersView(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 3, replicas: 5, latency: time.Millisecond})
@@ -157,6 +159,8 @@ func TestSim_StatusIsTheLeadersView(t *testing.T) {
 
 // TestSim_SilenceOutlastsLeaders tests that the time since a dead replica's last contact keeps counting after a change
 // of leader, and after the loss of the quorum.
+//
+//test:tier gate
 func TestSim_SilenceOutlastsLeaders(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 3, replicas: 5, latency: time.Millisecond})

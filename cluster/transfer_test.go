@@ -231,6 +231,8 @@ func TestTransfer_SingleNode(t *testing.T) {
 
 // TestSim_RolloutNeedsOneElection tests that a rolling restart changes the leader only once, because the leader hands
 // over to a replica that has already restarted.
+//
+//test:tier gate
 func TestSim_RolloutNeedsOneElection(t *testing.T) {
 	for first := range 2 {
 		t.Run(fmt.Sprint("follower ", first, " first"), func(t *testing.T) {

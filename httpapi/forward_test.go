@@ -486,6 +486,8 @@ func TestForward_ErrorStatesOnlyWhatHappened(t *testing.T) {
 }
 
 // The wait for a connection to the leader does not use up the time that a command may wait for an election.
+//
+//test:tier gate
 func TestForward_QueuedCommandSurvivesAnElection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t, 3)
@@ -506,6 +508,8 @@ func TestForward_QueuedCommandSurvivesAnElection(t *testing.T) {
 }
 
 // A command that gets no connection to the leader in half of its time is refused, instead of expiring unsent.
+//
+//test:tier gate
 func TestForward_ConnectionsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t, 2)

@@ -12,34 +12,31 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages:
-          - test-race-all
-          - test-long-all
-          - test-upgrades
-          - test-module
+        stage:
+          - test TIER=nightly
+          - test TIER=nightly RACE=1
+          - vulncheck
           - sim-planners
-          - sim-purges
-          - sim-layouts
           - sim-commands
           - fuzz
-          - openapi kafka
-          - interop-comparisons
+          - openapi
+          - kafka
+          - interop TIER=nightly
+          - interop-plugin
           - interop-routers
           - interop-llmd
-          - interop-manifests
-          - interop-stores
-          - interop-drains
-          - acceptance-recovery
-          - interop-plugin
+          - interop-kubernetes PART=manifests
+          - acceptance
+          - acceptance PART=recovery
         # Each pair of vLLM and LMCache takes up to 10 GB, so it gets a runner of its own.
         include:
-          - {stages: interop-vllm, pair: "0.32"}
-          - {stages: interop-vllm, pair: "0.33"}
-          - {stages: interop-vllm, pair: "0.33-lmcache-0.6"}
-          - {stages: interop-vllm, pair: "0.36"}
+          - {stage: interop-vllm, pair: "0.32"}
+          - {stage: interop-vllm, pair: "0.33"}
+          - {stage: interop-vllm, pair: "0.33-lmcache-0.6"}
+          - {stage: interop-vllm, pair: "0.36"}
     runs-on: ubuntu-24.04
     # The stages have shorter limits of their own, which say what hung.
-    timeout-minutes: ${{ matrix.pair && 300 || 150 }}
+    timeout-minutes: ${{ matrix.pair && 300 || 180 }}
     container:
       image: golang:1.27-bookworm
       # The tests create network namespaces and start systemd, which needs a privileged container. The init process
@@ -82,7 +79,7 @@ jobs:
           micromamba create --yes --quiet --prefix /opt/python3.12 --channel conda-forge python=3.12
           ln -s /opt/python3.12/bin/python3.12 /usr/local/bin/
           echo "PRODUCTION_STACK=$PWD/.interop/production-stack-source" >>"$GITHUB_ENV"
-      - run: FIRST=$((GITHUB_RUN_NUMBER * 10000)) .ci/run ${{ matrix.stages }}
+      - run: FIRST=$((GITHUB_RUN_NUMBER * 10000)) .ci/run '${{ matrix.stage }}'
         env:
           PAIR: ${{ matrix.pair }}
       - name: Collect the logs and the fuzzers' failing inputs
@@ -95,7 +92,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         if: failure() || cancelled()
         with:
-          name: ${{ matrix.stages }}${{ matrix.pair }}
+          name: ${{ matrix.stage }}${{ matrix.pair }}
           path: failure.tar.gz
           retention-days: 14
 
@@ -103,7 +100,7 @@ jobs:
   docker:
     strategy:
       matrix:
-        stages:
+        stage:
           - interop-compose
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -111,4 +108,4 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: .ci/run ${{ matrix.stages }}
+      - run: .ci/run '${{ matrix.stage }}'

@@ -20,7 +20,7 @@ var exactSeedsFlag = flag.Uint64("exact-seeds", 10, "number of seeds for TestDra
 
 const exactFleetSize = 3
 
-// As in make interop-drains, a full fleet is idle until the drain knows what is at risk, and busy afterwards.
+// As in interop's part drains, a full fleet is idle until the drain knows what is at risk, and busy afterwards.
 func TestDrain_AccountIsExactInHealthyFleet(t *testing.T) {
 	for seed := range *exactSeedsFlag {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {

@@ -3,7 +3,7 @@ package simulation
 import "testing"
 
 func TestLayouts(t *testing.T) {
-	runsWith, runs := runSeeds(t, "sim-layouts", 120, minLayoutRuns, runLayoutScenario)
+	runsWith, runs := runSeeds(t, 120, minLayoutRuns, runLayoutScenario)
 	checkCoverage(t, runsWith, runs, minLayoutRuns, map[string]float64{
 		"purges that were verified":         0.10,
 		"layouts that a purge can inspect":  0.15,

@@ -103,7 +103,7 @@ func runPurgeScenario(seed uint64, tracing bool) *world {
 const shortPurgeRuns = 20
 
 func TestPurge_RandomRuns(t *testing.T) {
-	runsWith, runs := runSeeds(t, "sim-purges", 60, shortPurgeRuns, runPurgeScenario)
+	runsWith, runs := runSeeds(t, 60, shortPurgeRuns, runPurgeScenario)
 	checkCoverage(t, runsWith, runs, shortPurgeRuns, map[string]float64{
 		"purges that ended with success":                  0.35,
 		"purges that ended with " + purge.IndexIncomplete: 0.15,

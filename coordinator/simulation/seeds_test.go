@@ -29,7 +29,7 @@ func inBubble(t *testing.T, run func() *world) (w *world) {
 }
 
 func TestSeeds(t *testing.T) {
-	runsWith, runs := runSeeds(t, "sim-planners", 300, 60, runScenario)
+	runsWith, runs := runSeeds(t, 300, 60, runScenario)
 	checkCoverage(t, runsWith, runs, minCoverageRuns, expectedCoverage)
 }
 
@@ -38,11 +38,11 @@ const seedsPerLapse = 1000
 
 // checkVerdicts prints the failure rates of consecutive seeds. It fails the test on any strict violation, or if the
 // best-effort invariants exceed their budget, which is rounded up.
-func checkVerdicts(t *testing.T, target string, verdicts []verdict) {
+func checkVerdicts(t *testing.T, verdicts []verdict) {
 	var violated, lapsed int
 	byInvariant := map[string]int{}
 	for n, v := range verdicts {
-		replay := fmt.Sprintf("make %s REPLAY=%d", target, *firstFlag+uint64(n))
+		replay := fmt.Sprintf("make sim-planners TEST=%s REPLAY=%d", t.Name(), *firstFlag+uint64(n))
 		if v.violation != "" {
 			violated++
 			t.Errorf("%s: strict %s", replay, v.violation)
@@ -58,7 +58,7 @@ func checkVerdicts(t *testing.T, target string, verdicts []verdict) {
 	printRate := func(name string, failed int) {
 		fmt.Printf("  %-48s %4d (%.2f%%)\n", name, failed, 100*float64(failed)/float64(runs))
 	}
-	fmt.Printf("%s: failures in %d seeds from %d\n", target, runs, *firstFlag)
+	fmt.Printf("%s: failures in %d seeds from %d\n", t.Name(), runs, *firstFlag)
 	printRate("strict (none allowed)", violated)
 	printRate(fmt.Sprintf("best effort (%d allowed)", budget), lapsed)
 	for _, invariant := range bestEffort {
@@ -69,9 +69,8 @@ func checkVerdicts(t *testing.T, target string, verdicts []verdict) {
 	}
 }
 
-// runSeeds runs the seeds that the flags select, and returns in how many runs each thing has happened. target is the
-// make target that replays a seed.
-func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
+// runSeeds runs the seeds that the flags select, and returns in how many runs each thing has happened.
+func runSeeds(t *testing.T, defaultRuns, shortRuns int,
 	scenario func(seed uint64, tracing bool) *world) (runsWith map[string]int, runs int) {
 	runSeed := func(t *testing.T, seed uint64, tracing bool) *world {
 		return inBubble(t, func() *world { return scenario(seed, tracing) })
@@ -117,7 +116,7 @@ func runSeeds(t *testing.T, target string, defaultRuns, shortRuns int,
 			})
 		}
 	})
-	checkVerdicts(t, target, verdicts)
+	checkVerdicts(t, verdicts)
 	return runsWith, runs
 }
 

@@ -15,6 +15,6 @@ func Long() bool { return os.Getenv(longVariable) == "1" && !testing.Short() }
 func SkipUnlessLong(t testing.TB) {
 	t.Helper()
 	if !Long() {
-		t.Skipf("long test: set %s=1, or run make test-long-all", longVariable)
+		t.Skipf("long test: set %s=1, or run make test TIER=nightly", longVariable)
 	}
 }

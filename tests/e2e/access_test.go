@@ -1,3 +1,4 @@
+//test:tier gate
 package e2e
 
 import (

@@ -180,6 +180,8 @@ func (s *diskServer) sendEvent(fields string) error {
 }
 
 // The agent has no setting for the server's ID, directory or key.
+//
+//test:race nightly
 func TestAgent_ScansItsServersDisk(t *testing.T) {
 	t.Parallel()
 	const key = "the-api-key-of-the-mp-servers"

@@ -1,3 +1,4 @@
+//test:tier gate
 package e2e
 
 import (
@@ -404,6 +405,8 @@ func promtool(t *testing.T, args ...string) *exec.Cmd {
 
 // TestMetrics_Names: promtool finds nothing wrong with the metrics of either plane, except for
 // those that LMCache has named.
+//
+//test:tier gate
 func TestMetrics_Names(t *testing.T) {
 	t.Parallel()
 	for _, coordinator := range []bool{false, true} {

@@ -186,7 +186,7 @@ func TestBackup_CommandsOfThePage(t *testing.T) {
 	ran := 0
 	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllSubmatch(page, -1) {
 		if strings.Contains(string(block[1]), "ssh ") {
-			continue // make acceptance-recovery runs the commands for the package.
+			continue // make acceptance PART=recovery runs the commands for the package.
 		}
 		for line := range strings.Lines(string(block[1])) {
 			line = strings.ReplaceAll(strings.TrimSpace(line), "CLUSTER-ID", status.ClusterID)

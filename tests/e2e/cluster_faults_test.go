@@ -50,8 +50,7 @@ type faultTest struct {
 func (ft faultTest) run(t *testing.T) {
 	t.Helper()
 	if raceEnabled && !*long && !ft.single {
-		t.Skip("three replicas with the race detector need an idle machine: make test-long runs this test " +
-			"without it, and make e2e GOTESTFLAGS=-race with it")
+		t.Skip("three replicas with the race detector need an idle machine, and -e2e.long")
 	}
 	ft.options.Args = slices.Concat(clusterArgs, frequentChecks, ft.options.Args) // the last of repeated flags applies
 	ft.options.ProductionTimeouts, ft.options.UnsafeCommands = true, true
@@ -98,6 +97,8 @@ func TestCluster_NoFaults(t *testing.T) {
 }
 
 // TestCluster_Kill kills the leader, and then a follower, with kill -9.
+//
+//test:tier basic
 func TestCluster_Kill(t *testing.T) {
 	faultTest{inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		for _, pick := range []func() *Replica{c.Leader, func() *Replica { return c.Followers()[0] }} {
@@ -247,6 +248,8 @@ func TestCluster_ReplaceNode(t *testing.T) {
 
 // TestCluster_JoinAndLeave lets a fourth replica join, lead, and leave, and another one
 // join and leave as a follower.
+//
+//test:tier basic
 func TestCluster_JoinAndLeave(t *testing.T) {
 	faultTest{drained: true, inject: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		leave := func(r *Replica, by *Replica) {

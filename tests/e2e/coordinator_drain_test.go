@@ -14,6 +14,8 @@ import (
 
 // TestCoordinator_Drain kills the leader during a drain of server 0 and a move from server 1 to server 2. It then kills
 // the drained server, and checks that the other servers hold every prompt.
+//
+//test:tier basic
 func TestCoordinator_Drain(t *testing.T) {
 	t.Parallel()
 	const (

@@ -101,6 +101,8 @@ func awaitListed(t *testing.T, url string, want ...string) {
 
 // Servers stay registered when the leader is killed, the chunk size is confirmed all the time
 // by every replica that is left, and a server that is silent expires.
+//
+//test:tier basic
 func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3,
@@ -189,6 +191,8 @@ func TestCoordinator_Paused(t *testing.T) {
 }
 
 // Replicas of one cluster may be started either way, and the leader leads both planes.
+//
+//test:tier basic
 func TestCoordinator_BesideServe(t *testing.T) {
 	t.Parallel()
 	port := FreePorts(t, 1)

@@ -17,6 +17,8 @@ var wholeLog = ClusterOptions{Args: []string{"--log-bytes-snapshot", "268435456"
 
 // TestCrash_UnderLoad kills a single replica under load: at any moment, then three times more
 // before it has started, and while it writes a snapshot.
+//
+//test:race nightly
 func TestCrash_UnderLoad(t *testing.T) {
 	t.Parallel()
 	rounds := 3
@@ -46,6 +48,8 @@ func TestCrash_UnderLoad(t *testing.T) {
 
 // TestCrash_AfterDrain checks that if nothing was in flight, nothing is lost and no worker is
 // asked for a sync.
+//
+//test:race nightly
 func TestCrash_AfterDrain(t *testing.T) {
 	t.Parallel()
 	faultTest{single: true, options: wholeLog, drained: true, inject: drainAndKillAll, rounds: 1}.run(t)

@@ -27,4 +27,7 @@
 //
 // Goroutines: one for each running process, which exits with the process; Kill, Terminate
 // and the test's cleanup wait for it.
+//
+//test:tier nightly
+//test:race never
 package e2e

@@ -70,6 +70,7 @@ func build() {
 func goBuild(root, path string, flags ...string) *exec.Cmd {
 	cmd := exec.Command("go", append(append([]string{"build", "-o", path}, flags...), "./cmd/kvctrld")...)
 	cmd.Dir = root
+	cmd.Env = append(os.Environ(), "GOGC=400") // The compiler otherwise spends much of its time collecting garbage.
 	return cmd
 }
 

@@ -62,7 +62,7 @@ func Released(t testing.TB, commit string) string {
 	// -trimpath lets Go's build cache serve later builds from other directories. The extracted
 	// tree has no repository to take a version from.
 	cmd := goBuild(source, path, "-trimpath", "-buildvcs=false", "-ldflags", "-w -X main.version="+commit)
-	cmd.Env = append(os.Environ(), "GOTOOLCHAIN="+toolchain) // Go downloads it if necessary.
+	cmd.Env = append(cmd.Env, "GOTOOLCHAIN="+toolchain) // Go downloads it if necessary.
 	if err := runBuild(cmd); err != nil {
 		t.Fatalf("build kvctrld of commit %s with %s: %v", commit, toolchain, err)
 	}

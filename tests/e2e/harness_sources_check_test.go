@@ -7,6 +7,7 @@ import (
 	"testing"
 )
 
+//test:tier gate
 func TestSources(t *testing.T) {
 	t.Parallel()
 	root := t.TempDir()

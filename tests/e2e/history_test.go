@@ -202,6 +202,8 @@ var commandModel = porcupine.Model{
 
 // TestHistory_Checker checks that the checker accepts correct histories and rejects wrong
 // ones.
+//
+//test:tier gate
 func TestHistory_Checker(t *testing.T) {
 	type op = porcupine.Operation
 	// The last two arguments of write, read and poll are the times of the call and of its return.

@@ -1,17 +1,15 @@
 package e2e
 
 import (
-	"flag"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/internal/testutil"
 	"github.com/kvctrl/kvctrl/tests/internal/browser"
 )
-
-var testModule = flag.Bool("e2e.module", false, "run TestModule, which installs the Go module of the commit HEAD")
 
 const (
 	modulePath    = "github.com/kvctrl/kvctrl"
@@ -22,9 +20,7 @@ const (
 // TestModule installs kvctrld as go install MODULE@VERSION does for users. Go leaves some files out of a module, which
 // the other tests cannot notice, because they build a checkout.
 func TestModule(t *testing.T) {
-	if !*testModule {
-		t.Skip("only with -e2e.module")
-	}
+	testutil.SkipUnlessLong(t)
 	b := browser.Start(t)
 	binary, zip := installModule(t)
 	info, err := os.Stat(zip)

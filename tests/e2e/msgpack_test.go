@@ -153,6 +153,7 @@ func unpackValue(dec *msgpack.Decoder) (any, error) {
 	return nil, fmt.Errorf("msgpack code %#x has no JSON equivalent", code)
 }
 
+//test:tier gate
 func TestMsgpack_RoundTrip(t *testing.T) {
 	const text = `{"type":"T","a":[0,127,128,255,256,65536,4294967296,18446744073709551615,-1,-32,-33,-129,` +
 		`-9223372036854775808],` +

@@ -9,6 +9,8 @@ import (
 )
 
 // TestOperations_ThroughAFollower sends every command to a follower, and looks the prompt up on all replicas.
+//
+//test:tier basic
 func TestOperations_ThroughAFollower(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs})

@@ -11,6 +11,8 @@ import (
 
 // TestPage_Servers runs a pin, a move, a delete and a drain on simulated MP servers, and checks the accessibility of
 // every view.
+//
+//test:tier gate
 func TestPage_Servers(t *testing.T) {
 	t.Parallel()
 	b := browser.Start(t)

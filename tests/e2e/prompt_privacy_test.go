@@ -18,6 +18,8 @@ import (
 )
 
 // The role for routers may use its few routes, and no other one of either plane, including those added later.
+//
+//test:tier gate
 func TestAccess_QueryRole(t *testing.T) {
 	t.Parallel()
 	authFile, port := filepath.Join(t.TempDir(), "tokens.yaml"), FreePorts(t, 1)

@@ -66,6 +66,8 @@ func streamOf(t *testing.T, url, id string) (s struct {
 
 // Every event that the relay has acknowledged must reach the Raft log, even if the relay is killed, or if a leader with
 // events in memory is killed or hangs.
+//
+//test:race nightly
 func TestRelay_LosesNothing(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true})

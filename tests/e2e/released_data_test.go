@@ -71,6 +71,8 @@ func tokenSequence(first, count int64) (tokens []int64) {
 
 // TestReleased_DataOpensWhole opens the data directories of all releases. Every log entry and snapshot must be
 // readable, the state must have the recorded digest, and lookups and listings must return the recorded responses.
+//
+//test:tier gate
 func TestReleased_DataOpensWhole(t *testing.T) {
 	t.Parallel()
 	files, err := filepath.Glob(filepath.Join(releasedData, "*.json"))
@@ -311,6 +313,8 @@ func zeroFields(v reflect.Value) []string {
 
 // TestReleased_BackupsRestore restores the backup of every format level into an empty directory, and into a running
 // cluster. Both must serve its chunks and quotas at the newest level.
+//
+//test:tier gate
 func TestReleased_BackupsRestore(t *testing.T) {
 	t.Parallel()
 	for level := registry.Level2; level <= registry.NewestLevel; level++ {

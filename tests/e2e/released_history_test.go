@@ -20,6 +20,8 @@ type releasedState struct {
 }
 
 // This build must read the retired records in a release's backup, and retire the same ones when it replays the log.
+//
+//test:tier gate
 func TestReleased_FullHistoryOpensWhole(t *testing.T) {
 	t.Parallel()
 	for release, description := range released(t, fullHistory+".json") {

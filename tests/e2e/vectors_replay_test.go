@@ -9,6 +9,9 @@ import (
 
 // TestVectors replays every recorded scenario of LMCache's controller against the real
 // binary: requests, worker messages and workers' answers over real sockets.
+//
+//test:tier gate
+//test:race nightly
 func TestVectors(t *testing.T) {
 	t.Parallel()
 	rows, scenarios := loadRows(t)

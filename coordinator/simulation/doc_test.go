@@ -1,0 +1,3 @@
+//test:tier gate
+//test:race never
+package simulation

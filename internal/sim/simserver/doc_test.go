@@ -1,0 +1,2 @@
+//test:tier gate
+package simserver

@@ -1,0 +1,2 @@
+//test:race gate
+package index
