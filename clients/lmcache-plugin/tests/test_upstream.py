@@ -181,7 +181,7 @@ class RecordTest(unittest.TestCase):
 
     def test_each_supported_pair_has_a_complete_record(self) -> None:
         records = read_records()
-        self.assertEqual(set(records), set(map(str, supported_pairs())))
+        self.assertEqual(set(records), set(map(str, supported_pairs())), "each pair in _upstream.RELEASES has a record, and no other")
         for pair in supported_pairs():
             self.assertEqual(set(records[str(pair)]), {*pair.targets(), *paths_in_strings()}, f"record {pair} again")
 
