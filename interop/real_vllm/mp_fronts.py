@@ -16,25 +16,31 @@ REJECT, DROP, RESET = ("REJECT",), ("DROP",), ("REJECT", "--reject-with", "tcp-r
 
 
 class Service:
-    """Firewall rules in the test's network namespace. They also hit open connections, as when a node forgets those."""
+    """Firewall rules in the test's network namespace. They also cut open connections, in both directions, as when a node forgets those."""
 
     port = SERVER_PORT
 
     def __init__(self, host: str, verdict: Sequence[str]) -> None:
-        self._rule = "INPUT", "-p", "tcp", "-d", host, "--dport", str(SERVER_PORT), "-j", *verdict
+        self._verdict = verdict[-1]
+        self._rules = (("INPUT", "-p", "tcp", "-s", host, "--sport", str(SERVER_PORT), "!", "--tcp-flags", "RST", "RST", "-j", "DROP"),
+                       ("INPUT", "-p", "tcp", "-d", host, "--dport", str(SERVER_PORT), "-j", *verdict))
 
     def __str__(self) -> str:
-        return f"a Service with the verdict {self._rule[-1]}"
+        return f"a Service with the verdict {self._verdict}"
 
     @contextlib.contextmanager
     def cut(self) -> Iterator[None]:
-        if not (iptables := shutil.which("iptables", path="/usr/sbin:/sbin:/usr/bin")):
-            raise CannotHave("iptables is not installed")
-        subprocess.run([iptables, "-A", *self._rule], check=True)
+        self._change_rules("-A")
         try:
             yield
         finally:
-            subprocess.run([iptables, "-D", *self._rule], check=True)
+            self._change_rules("-D")
+
+    def _change_rules(self, action: str) -> None:
+        if not (iptables := shutil.which("iptables", path="/usr/sbin:/sbin:/usr/bin")):
+            raise CannotHave("iptables is not installed")
+        for rule in self._rules:
+            subprocess.run([iptables, action, *rule], check=True)
 
 
 class Proxy:
