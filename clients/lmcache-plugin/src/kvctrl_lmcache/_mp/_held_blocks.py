@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import cast
 
 from .._lmcache import (
     Block,
@@ -23,6 +24,7 @@ from .._lmcache import (
     BlockPool,
     EngineProcess,
     MPConnector,
+    MPRankReport,
     MPStepMetadata,
     Request,
     Scheduler,
@@ -115,8 +117,9 @@ def free_blocks(original: Callable[..., None], pool: BlockPool, blocks: Iterable
 
 def update_connector_output(original: Callable[..., None], connector: MPConnector, reports: TransferReports) -> None:
     """Frees the blocks of the steps that all ranks have reported. See _pending_transfers.build_connector_worker_meta."""
-    if reports.kv_connector_worker_meta is not None:
-        pool, ranks = connector._gpu_block_pool, reports.kv_connector_worker_meta.completed_store_requests
+    report = cast("MPRankReport | None", reports.kv_connector_worker_meta)
+    if report is not None:
+        pool, ranks = connector._gpu_block_pool, report.completed_store_requests
         steps = _holds_of(pool).steps
         for name in [name for name in ranks if name in steps]:
             steps[name].unreported_ranks -= ranks.pop(name)
