@@ -15,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 from kvctrl_lmcache._cache import _directories, _files, _locks
+from kvctrl_lmcache._restarts import _keeper, _leftovers
 
 CHUNK = "m@2@1@ab@half.pt"
 
@@ -42,7 +43,7 @@ class DirectoriesTest(unittest.TestCase):
         for path in others:
             path.parent.mkdir(exist_ok=True)
             path.touch()
-        _directories.sweep(self.own)
+        _leftovers.sweep(self.own)
         self.assertCountEqual(self.root.iterdir(), [*(path.parent for path in running), others[0], others[1].parent])
         self.assertTrue(all(path.exists() for path in running + others))
 
@@ -51,12 +52,12 @@ class DirectoriesTest(unittest.TestCase):
         other_rank = exited.with_name("m@2@0@ab@half.pt")
         for path in other_rank, self.root / CHUNK, self.root / other_rank.name:
             path.touch()
-        self.assertCountEqual(map(Path, _files.paths_to_clear(str(own.parent), 1)), [own, exited, other_rank, self.root / CHUNK])
+        self.assertCountEqual(map(Path, _files.paths_to_clear(str(own.parent), self.leftovers(own), 1)), [own, exited, other_rank, self.root / CHUNK])
 
     def test_directory_is_kept_if_the_file_system_has_no_locks(self) -> None:
         with mock.patch.object(fcntl, "flock", side_effect=OSError(errno.ENOLCK, "no locks")), self.assertLogs("kvctrl_lmcache", "WARNING"):
             chunk = self.run_rank()
-        _directories.sweep(self.own)
+        _leftovers.sweep(self.own)
         self.assertTrue(chunk.exists())
 
     def test_free_lock_is_proof_only_within_its_reach(self) -> None:
@@ -69,15 +70,14 @@ class DirectoriesTest(unittest.TestCase):
             ("mount-a", "local", 0, False),  # The sweeper runs on the file server.
             ("local", "mount-b", 0, False),
             ("mount-a", "mount-b", old, True),
-            ("", "local", 0, True),  # The plugin of 0.16 names no reach, and renews nothing.
-            ("", "mount-b", old, False),
+            ("", "local", old, True),  # Its owner died before it had written its reach.
         ):
             with self.subTest(owner=owner, sweeper=sweeper, age=age):
                 with mock.patch.object(_locks, "_reach", return_value=owner):
                     chunk = self.run_rank(has_exited=True)
                 os.utime(chunk.with_name(_locks.NAME), (0, time.time() - age))
                 with mock.patch.object(_locks, "_reach", return_value=sweeper):
-                    _directories.sweep(self.own)
+                    _leftovers.sweep(self.own)
                 self.assertIs(chunk.exists(), not is_deleted)
 
     def test_held_lock_and_the_file_systems_clock_outweigh_an_old_lease(self) -> None:
@@ -85,7 +85,7 @@ class DirectoriesTest(unittest.TestCase):
             own, frozen, elsewhere = self.run_rank(), self.run_rank(), self.run_rank(has_exited=True)
         os.utime(frozen.with_name(_locks.NAME), (0, 0))
         with mock.patch("time.time", return_value=time.time() + 86400):
-            _directories.sweep(str(own.parent))
+            _leftovers.sweep(str(own.parent))
         self.assertTrue(frozen.exists() and elsewhere.exists())
 
     def test_clear_of_a_prompt_finds_its_files_of_exited_ranks_whatever_their_settings(self) -> None:
@@ -94,7 +94,7 @@ class DirectoriesTest(unittest.TestCase):
         for path in same, other:
             path.touch()
         keys: Any = [SimpleNamespace(chunk_hash=value) for value in (0xab, -0x5e)]
-        self.assertCountEqual(map(Path, _files.earlier_paths(str(own.parent), keys)), [exited, same])
+        self.assertCountEqual(map(Path, _files.earlier_paths(self.leftovers(own), keys)), [exited, same])
 
     def test_running_rank_keeps_its_directory_and_sweeps_until_it_is_closed(self) -> None:
         for name, size, period in ("regularly", 0, 0.01), ("at once if the disk needs the room", 1 << 80, 3600):
@@ -105,9 +105,9 @@ class DirectoriesTest(unittest.TestCase):
                 self.assertEqual(sweeps.get(timeout=300), disk.path)
                 shutil.rmtree(disk.path)  # An operator makes room.
                 _directories.restore(disk)
-                self.assertNotIn(disk.path, list(_directories.abandoned(self.own)))
+                self.assertNotIn(disk.path, self.abandoned(self.own))
                 self.close(disk)
-                self.assertIn(disk.path, list(_directories.abandoned(self.own)))
+                self.assertIn(disk.path, self.abandoned(self.own))
 
     def test_rank_that_has_lost_its_directory_forgets_its_chunks(self) -> None:
         forgotten: queue.Queue[object] = queue.Queue()
@@ -123,9 +123,9 @@ class DirectoriesTest(unittest.TestCase):
         disk: Any = mock.Mock(path=str(self.root), max_cache_size=0)
         with mock.patch.object(_locks, "_reach", return_value="another mount"):
             _directories.create_disk(mock.Mock(), lambda _: None, disk)
-        self.assertEqual(list(_directories.abandoned(self.own)), [])
+        self.assertEqual(self.abandoned(self.own), [])
         self.close(disk)
-        self.assertEqual(list(_directories.abandoned(self.own)), [disk.path])
+        self.assertEqual(self.abandoned(self.own), [disk.path])
 
     def test_rank_starts_on_a_full_disk_and_takes_its_directory_later(self) -> None:
         disk: Any = mock.Mock(path=str(self.root), max_cache_size=0)
@@ -135,6 +135,18 @@ class DirectoriesTest(unittest.TestCase):
         _directories.restore(disk)
         self.assertEqual(os.listdir(disk.path), [_locks.NAME])
         self.close(disk)
+
+    def test_draft_of_a_directory_is_deleted_only_if_it_is_old(self) -> None:
+        drafts = [chunk.parent.rename(f"{chunk.parent}.new") for chunk in (self.run_rank(has_exited=True), self.run_rank(has_exited=True))]
+        os.utime(drafts[0] / _locks.NAME, (0, 0))
+        _leftovers.sweep(self.own)
+        self.assertEqual(list(self.root.iterdir()), drafts[1:])
+
+    def abandoned(self, own: str) -> list[str]:
+        return [path for path, has_exited in _locks.neighbors(own) if has_exited]
+
+    def leftovers(self, chunk: Path) -> Any:
+        return _keeper.leftovers_to_clear(mock.Mock(storage_manager=None), str(chunk.parent))
 
     def close(self, disk: Any) -> None:
         _directories.close_disk(lambda _: None, disk)

@@ -75,7 +75,7 @@ class UsageTest(unittest.TestCase):
 
 def new_worker(rank: int) -> Any:
     worker = mock.Mock(worker_id=rank, thread=None, config=SimpleNamespace(lmcache_worker_ids=[], chunk_size=SIZE, enable_blending=False))
-    worker.lmcache_engine.configure_mock(config=worker.config, lmcache_worker=worker)
+    worker.lmcache_engine.configure_mock(config=worker.config, lmcache_worker=worker, storage_manager=None)
     worker.lmcache_engine.token_database.process_tokens = lambda tokens, make_key: [(0, len(tokens), -sum(tokens))]
     return worker
 

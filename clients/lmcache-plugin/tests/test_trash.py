@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 from fakes import Page, key
-from kvctrl_lmcache._cache import _disk, _trash
+from kvctrl_lmcache._cache import _directories, _disk, _trash
 from kvctrl_lmcache._cache._eviction_holds import hold_file
 from test_clearing import Disk
 
@@ -43,7 +43,8 @@ class TrashTest(unittest.TestCase):
     def test_a_chunk_that_is_written_again_keeps_its_file(self) -> None:
         waiting: queue.SimpleQueue[str] = queue.SimpleQueue()
         page: Any = Page()
-        with mock.patch.multiple(_trash, _queue=waiting, _start=mock.Mock()):
+        claims = {self.disk.backend: _directories.Claim(self.disk.path)}
+        with mock.patch.multiple(_trash, _queue=waiting, _start=mock.Mock()), mock.patch.dict(_directories._claims, claims):
             _disk.discard(self.disk.backend, map(key, "abc"))
             _disk.async_save_bytes_to_disk(lambda disk, chunk, _: disk.write(chunk), self.disk.backend, key("c"), page)
             self.assertFalse(Path(self.disk.path, "a").exists(), "a write must also free the room that it takes")

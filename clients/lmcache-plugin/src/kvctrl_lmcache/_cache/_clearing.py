@@ -5,6 +5,7 @@ heartbeats and events, and it stops at a time limit.
 """
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -12,6 +13,7 @@ from itertools import chain, islice
 from typing import cast
 
 from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
+from .._restarts import _durable, _keeper
 from . import _cpu, _files, _pins
 
 TURN_SECONDS = 0.01  # how long a clear may keep the loop to itself
@@ -19,7 +21,7 @@ BATCH_FILES = 1000  # how many files it examines before it deletes them
 
 
 async def clear_prompt(engine: Engine, prompt: Tokens, location: str, seconds: float) -> int:
-    """Removes a prompt's chunks from one location, and returns the number of their tokens. It does not count the files of earlier runs."""
+    """Removes a prompt's chunks from one location, and returns the number of their tokens. A chunk counts once, however many runs have left it."""
     backend = _backend(engine, location)
     if backend is None:
         return 0
@@ -32,8 +34,10 @@ async def clear_prompt(engine: Engine, prompt: Tokens, location: str, seconds: f
     disk = cast(DiskBackend, backend)
     keys = {disk._key_to_path(key): key for key in last_first}
     clear = _DiskClear(disk, engine.config.chunk_size, seconds)
-    await clear.run(last_first, chain(keys, _files.earlier_paths(disk.path, last_first)))
-    return sum(lengths[keys[path]] for path in clear.removed if path in keys)
+    _keeper.exclude(engine, last_first)
+    await clear.run(last_first, chain(keys, _files.earlier_paths(_keeper.leftovers_to_clear(engine, disk.path), last_first)))
+    earlier = {_files.hash_of(path) for path in clear.removed if path not in keys}
+    return sum(lengths[key] for path, key in keys.items() if path in clear.removed or key.chunk_hash in earlier)
 
 
 async def clear_disk(engine: Engine, seconds: float) -> int:
@@ -41,11 +45,12 @@ async def clear_disk(engine: Engine, seconds: float) -> int:
     disk = cast(DiskBackend | None, _backend(engine, DISK))
     if disk is None:
         return 0
+    _keeper.exclude(engine, None)
     writing = list(disk.disk_worker.put_tasks)  # A chunk leaves this list only after it has been added to the other.
     with disk.disk_lock:
         keys = [*disk.dict, *writing]
     clear = _DiskClear(disk, engine.config.chunk_size, seconds)
-    await clear.run(keys, _files.paths_to_clear(disk.path, engine.metadata.worker_id))
+    await clear.run(keys, _files.paths_to_clear(disk.path, _keeper.leftovers_to_clear(engine, disk.path), engine.metadata.worker_id))
     return sum(clear.removed.values())
 
 
@@ -80,6 +85,8 @@ class _DiskClear:
         while batch := await asyncio.to_thread(list, islice(paths, BATCH_FILES)):
             for path, modified in (await asyncio.to_thread(_files.find_unlisted, disk, batch)).items():
                 await self._delete(path, partial(self._delete_unlisted, path, modified))
+        for directory in {disk.path, *map(os.path.dirname, self.removed)}:  # Otherwise, a power cut could bring the files back.
+            await asyncio.to_thread(_durable.sync, directory)
         if self._errors:
             first = next(iter(self._errors.values()))
             raise OSError(f"{len(self._errors)} files could not be deleted, although the engine no longer uses them: {first}")

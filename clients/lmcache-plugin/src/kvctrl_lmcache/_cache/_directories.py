@@ -1,46 +1,57 @@
-"""Gives each rank a directory of its own in local_disk, and deletes those of the ranks that have exited.
+"""Gives each rank a directory of its own in local_disk.
 
 Engines give their files the same names whatever their weights, so in a shared directory, they would load and evict each other's.
-LMCache never reads the files of an earlier run, so a directory is used only once.
+A directory is used only once. See _restarts for what becomes of it after its rank has exited.
 """
 
 import contextlib
 import errno
 import logging
 import os
-import re
 import shutil
 import threading
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from weakref import WeakKeyDictionary
 
 from .._lmcache import DiskBackend
+from .._restarts._leftovers import Room, sweep
 from . import _locks
+from ._failed_writes import FailedWrites
 
-NAME = re.compile(r"kvctrl-[0-9a-f]{32}")
 SWEEP_SECONDS = 60.0  # In a rolling update, the old engine exits after the new one has started.
 RENEW_SECONDS = 60.0
 NO_ROOM = errno.ENOSPC, errno.EDQUOT
+DIRECTORY_BYTES = 1 << 20  # the room that is freed for a new directory
 
 _logger = logging.getLogger(__package__)
 
 
-class _Claim:
+class Claim:
     """A rank's hold on its directory. Two threads serve it until it is released, because deleting many files can outlast a lease."""
 
     def __init__(self, path: str) -> None:
         self.path = path
+        self.room = Room(path)
+        self.failed_writes = FailedWrites(os.path.dirname(path))
+        self.before_release: Callable[[], None] = lambda: None
         self.is_released = threading.Event()
         self._lock: int | None = None
 
     def take(self) -> None:
         """Creates the directory. If several threads try at once, all but one fail."""
-        self._lock, old = lock_new(self.path), self._lock
+        try:
+            lock = lock_new(self.path)
+        except OSError as error:  # The files of earlier runs may have filled the volume.
+            if error.errno not in NO_ROOM or not self.room.free(DIRECTORY_BYTES):
+                raise
+            lock = lock_new(self.path)
+        self._lock, old = lock, self._lock
         _close(old)
 
     def release(self) -> None:
+        before_release, self.before_release = self.before_release, lambda: None
+        before_release()
         if self._lock is not None and not self.is_released.is_set():
             with contextlib.suppress(OSError):
                 _locks.end(self._lock)
@@ -64,34 +75,31 @@ class _Claim:
             sweep(self.path)
 
 
-_claims: WeakKeyDictionary[DiskBackend, _Claim] = WeakKeyDictionary()
+_claims: WeakKeyDictionary[DiskBackend, Claim] = WeakKeyDictionary()
 
 
 def create_disk(forget: Callable[[DiskBackend], None], original: Callable[..., None], disk: DiskBackend, *args: object, **kwargs: object) -> None:
     """It calls forget if the rank loses its directory."""
     original(disk, *args, **kwargs)
-    root, claim = disk.path, _Claim(new_path(disk.path))
-    if not _finds_room(claim):  # The files of earlier runs may have filled the disk.
-        sweep(claim.path)
-        if not _finds_room(claim):
-            _logger.warning("kvctrl-lmcache: %s is full, so this rank stores nothing there until it has room", root)
+    root, claim = disk.path, Claim(new_path(disk.path))
+    try:
+        claim.take()
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        _logger.warning("kvctrl-lmcache: %s is full, so this rank stores nothing there until it has room", root)
     disk.path, _claims[disk] = claim.path, claim
     needs_room = shutil.disk_usage(root).free < disk.max_cache_size
     threading.Thread(target=claim.keep, args=(lambda: forget(disk),), name="kvctrl-disk", daemon=True).start()
     threading.Thread(target=claim.sweep_others, args=(needs_room,), name="kvctrl-disk", daemon=True).start()
 
 
-def _finds_room(claim: _Claim) -> bool:
-    try:
-        claim.take()
-    except OSError as error:
-        if error.errno not in NO_ROOM:
-            raise
-        return False
-    return True
+def claim_of(disk: DiskBackend) -> Claim:
+    return _claims[disk]
 
 
 def close_disk(original: Callable[..., None], disk: DiskBackend) -> None:
+    _claims[disk].before_release()  # It may still send events.
     original(disk)
     release(disk)
 
@@ -103,8 +111,7 @@ def release(disk: DiskBackend) -> None:
 def restore(disk: DiskBackend) -> None:
     """Creates the rank's directory if someone has emptied local_disk, or if that was full at the start."""
     if not _claims[disk].is_released.is_set() and not os.path.exists(disk.path):
-        with contextlib.suppress(OSError):
-            _claims[disk].take()
+        _claims[disk].take()
 
 
 def new_path(root: str) -> str:
@@ -133,29 +140,3 @@ def lock_new(path: str) -> int | None:
 def _close(lock: int | None) -> None:
     if lock is not None:
         os.close(lock)
-
-
-def abandoned(own: str) -> Iterator[str]:
-    """Yields the directories beside a rank's own whose ranks have exited."""
-    root = os.path.dirname(own)
-    try:
-        now = _locks.renew(own)
-    except OSError:
-        now = time.time()
-    try:
-        names = os.listdir(root)
-    except OSError:
-        return
-    for name in filter(NAME.fullmatch, names):
-        if (directory := os.path.join(root, name)) != own and _locks.has_exited(directory, now):
-            yield directory
-
-
-def sweep(own: str) -> None:
-    """Deletes a lock last, so that another rank can finish a sweep that has been cut short."""
-    for directory in abandoned(own):
-        with contextlib.suppress(OSError):  # It belongs to another user, or another rank has been faster.
-            for name in set(os.listdir(directory)) - {_locks.NAME}:
-                with contextlib.suppress(FileNotFoundError):
-                    os.remove(os.path.join(directory, name))
-            shutil.rmtree(directory)

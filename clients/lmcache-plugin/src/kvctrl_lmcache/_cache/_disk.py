@@ -1,14 +1,13 @@
 """The bookkeeping of the disk, which can fail, and whose files can vanish or be cut short."""
 
 import contextlib
-import logging
 import os
 from collections.abc import Callable, Iterable, Sized
 
 from .._lmcache import DiskBackend, Entry, Key
 from . import _cpu, _directories, _pins, _trash
 
-_logger = logging.getLogger(__package__)
+WRITE_ATTEMPTS = 4  # on a full volume, where other writers can take the room that has been freed
 
 
 def create_disk(original: Callable[..., None], disk: DiskBackend, *args: object, **kwargs: object) -> None:
@@ -45,11 +44,70 @@ def make_room(original: Callable[..., None], disk: DiskBackend, key: Key, memory
     size = memory_obj.get_physical_size()
     with disk.disk_lock:
         is_new = key not in disk.dict and size <= disk.max_cache_size and not disk.exists_in_put_tasks(key)
-        while is_new and disk.current_cache_size + size > disk.max_cache_size:
-            if not (candidates := disk.cache_policy.get_evict_candidates(disk.dict, num_candidates=1)):
-                return
-            _trash.add(forget_locked(disk, candidates[0]))
+        if is_new and not _evict_for_locked(disk, size):
+            return
     original(disk, key, memory_obj, *args, **kwargs)
+
+
+def _evict_for_locked(disk: DiskBackend, size: int) -> bool:
+    """Reports whether a chunk of this size now fits within the limit."""
+    while disk.current_cache_size + size > disk.max_cache_size:
+        if not _evict_locked(disk):
+            return False
+    return True
+
+
+def _evict_locked(disk: DiskBackend) -> str | None:
+    """Evicts the next chunk, if any can be, and returns the path of its file."""
+    if not (candidates := disk.cache_policy.get_evict_candidates(disk.dict, num_candidates=1)):
+        return None
+    _trash.add(path := forget_locked(disk, candidates[0]))
+    return path
+
+
+def adopt(disk: DiskBackend, key: Key, size: int, may_evict: bool, add_file: Callable[[], bool]) -> None:
+    """Calls add_file if the chunk is new and fits. Meanwhile, stores and clears take the chunk for one that is being written."""
+    with disk.disk_lock:
+        if key in disk.dict or disk.exists_in_put_tasks(key):
+            return
+        if not (_evict_for_locked(disk, size) if may_evict else disk.current_cache_size + size <= disk.max_cache_size):
+            return
+        disk.disk_worker.insert_put_task(key)
+        disk.current_cache_size += size
+    is_added = False
+    try:
+        is_added = add_file()
+    finally:
+        with disk.disk_lock:
+            if is_added:
+                disk.usage += size
+            else:
+                disk.current_cache_size -= size
+        disk.disk_worker.remove_put_task(key)
+
+
+def with_room(disk: DiskBackend, size: int, write: Callable[[], None]) -> None:
+    """Treats a full volume as a full cache. It frees twice the size, so that the next write does not have to fail first."""
+    for _ in range(WRITE_ATTEMPTS - 1):
+        try:
+            return write()
+        except OSError as error:
+            if error.errno not in _directories.NO_ROOM or not _free(disk, 2 * size):
+                raise
+    write()
+
+
+def _free(disk: DiskBackend, size: int) -> bool:
+    """Deletes the files of exited ranks, and then the rank's own. It reports whether there were any."""
+    freed = _directories.claim_of(disk).room.free(size)
+    while freed < size:
+        with disk.disk_lock:
+            before = disk.current_cache_size
+            if not (path := _evict_locked(disk)):
+                break
+            freed += before - disk.current_cache_size
+        _trash.make_way(path)
+    return freed > 0
 
 
 def batched_get_blocking(original: Callable[..., list[Entry | None]], disk: DiskBackend, keys: list[Key]) -> list[Entry | None]:
@@ -75,18 +133,35 @@ def read_file(original: Callable[..., None], disk: DiskBackend, key: Key, buffer
 
 def async_save_bytes_to_disk(original: Callable[..., None], disk: DiskBackend, key: Key, memory_obj: Entry, **kwargs: object) -> None:
     """Gives up a write that fails. LMCache would keep its page, until the CPU cache has none left."""
-    _trash.make_way(disk._key_to_path(key))
-    try:
-        original(disk, key, memory_obj, **kwargs)
-    except OSError as error:
-        _logger.warning("kvctrl-lmcache: a chunk was not written to disk: %s", error)
-        with contextlib.suppress(OSError):
-            os.remove(disk._key_to_path(key))
+    claim, path, size = _directories.claim_of(disk), disk._key_to_path(key), memory_obj.get_physical_size()
+
+    def write() -> None:
+        try:
+            original(disk, key, memory_obj, **kwargs)
+        except OSError:
+            disk.usage -= len(memory_obj.byte_array)
+            with contextlib.suppress(OSError):
+                os.remove(path)
+            _directories.restore(disk)  # Its error says why the directory is missing.
+            raise
+
+    def give_up() -> None:
         with disk.disk_lock:
-            disk.current_cache_size -= memory_obj.get_physical_size()
+            disk.current_cache_size -= size
         memory_obj.ref_count_down()
         disk.disk_worker.remove_put_task(key)
-        _directories.restore(disk)
+
+    if claim.is_released.is_set():  # Another rank may be removing the directory.
+        return give_up()
+    _trash.make_way(path)
+    if disk.current_cache_size + size <= disk.max_cache_size:
+        claim.room.grow(size, disk.max_cache_size)
+    try:
+        with_room(disk, size, write)
+    except OSError as error:
+        claim.failed_writes.fail(error)
+        return give_up()
+    claim.failed_writes.succeed()
 
 
 def remove(eviction: object, original: Callable[..., bool], disk: DiskBackend, key: Key, force: bool = True) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import cast
 
 from .._lmcache import CPU, DISK, DiskBackend, Engine, Key
+from .._restarts import _keeper
 from .._sharing import _weights
 from . import _cpu, _disk, _lookups, _pins
 
@@ -18,15 +19,15 @@ def weights(engine: Engine) -> _weights.Weights:
     return _weights.Weights() if cpu is None else _weights.of(cpu)
 
 
-def empty(engine: Engine, identity: _weights.Identity, is_old: Callable[[Key], bool] = lambda _: True) -> str | None:
-    """Removes the old chunks, and accepts those of this identity. It returns the reason why some old ones may have survived.
+def empty(engine: Engine, identity: _weights.Identity, is_old: Callable[[Key], bool] | None = None) -> str | None:
+    """Removes the old chunks, by default all, and accepts those of this identity. It returns the reason why some old ones may have survived.
 
     It waits for the running command, which could restore chunks.
     """
 
     def remove() -> str | None:
         with weights(engine).changing_to(identity):
-            return _remove(engine, is_old)
+            return _remove_all(engine, identity) if is_old is None else _remove(engine, is_old)
 
     async def between_commands() -> str | None:
         return remove()
@@ -38,6 +39,19 @@ def empty(engine: Engine, identity: _weights.Identity, is_old: Callable[[Key], b
         return asyncio.run_coroutine_threadsafe(between_commands(), worker.loop).result(2 * RESET_SECONDS)
     except concurrent.futures.TimeoutError:
         return "a command or the disk is still busy"
+
+
+def _remove_all(engine: Engine, identity: _weights.Identity) -> str | None:
+    keeper, obstacle = _keeper.of(engine), None
+    try:
+        if keeper:
+            keeper.suspend()
+    except OSError as error:
+        obstacle = f"the record on the disk cannot be deleted ({error})"
+    obstacle = _remove(engine, lambda _: True) or obstacle
+    if keeper and not obstacle:
+        keeper.resume(identity)
+    return obstacle
 
 
 def _remove(engine: Engine, is_old: Callable[[Key], bool]) -> str | None:

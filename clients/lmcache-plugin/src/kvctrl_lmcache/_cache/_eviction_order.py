@@ -8,10 +8,21 @@ from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 from .._lmcache import Key
 from ._eviction_holds import Hold
+
+
+class Observer(Protocol):
+    """It is called under the cache's lock."""
+
+    def added(self, key: Key, copy: object) -> None: ...
+
+    def used(self, key: Key, copy: object) -> None:
+        """The chunk has moved to the end of the order."""
+
+    def removed(self, key: Key) -> None: ...
 
 
 class Chunks(dict[Key, Any]):
@@ -20,6 +31,7 @@ class Chunks(dict[Key, Any]):
     def __init__(self, policy: Any) -> None:
         super().__init__()
         self.unpinned: OrderedDict[Key, Any] = OrderedDict()  # in the policy's order, if it has one
+        self.observer: Observer | None = None
         self._policy = policy
         self._pins: dict[Key, int] = {}
 
@@ -27,14 +39,29 @@ class Chunks(dict[Key, Any]):
         self.pop(key, None)
         super().__setitem__(key, copy)
         self._enter_order(key)
+        if self.observer:
+            self.observer.added(key, copy)
 
     def __delitem__(self, key: Key) -> None:
         self.pop(key)
 
     def pop(self, key: Key, *default: Any) -> Any:
-        if key in self and not self._pins.pop(key, 0):
-            self._leave_order(key)
+        if key in self:
+            if not self._pins.pop(key, 0):
+                self._leave_order(key)
+            if self.observer:
+                self.observer.removed(key)
         return super().pop(key, *default)
+
+    def demote(self, key: Key) -> None:
+        """Moves a chunk to the beginning of the order, as if it were the oldest."""
+        if key in self.unpinned:
+            self.unpinned.move_to_end(key, last=False)
+
+    def note_use(self, key: Key) -> None:
+        """Some policies leave the order as it is."""
+        if self.observer and self.unpinned[next(reversed(self.unpinned))] is (copy := self[key]):
+            self.observer.used(key, copy)
 
     def pin(self, key: Key, copy: object) -> None:
         if self.get(key) is copy:
@@ -48,6 +75,7 @@ class Chunks(dict[Key, Any]):
             if not self._pins[key]:
                 del self._pins[key]
                 self._enter_order(key)
+                self.note_use(key)
 
     def _enter_order(self, key: Key) -> None:
         self.unpinned[key] = self[key]
@@ -75,6 +103,7 @@ class Policy:
         """It skips a chunk that was removed after its lookup, for which every later lookup would otherwise fail."""
         if key in chunks.unpinned:
             self._policy.update_on_hit(key, chunks.unpinned)
+            chunks.note_use(key)
 
     def update_on_put(self, key: Key) -> None:
         """Chunks reports it, once the chunk has arrived."""

@@ -6,29 +6,36 @@ import re
 from collections.abc import Iterable, Iterator
 
 from .._lmcache import DiskBackend, Key
-from . import _directories, _disk, _trash
+from . import _disk, _trash
 
 # The model, the number of ranks, the rank, the hash, the data type, and optionally a layer and tags.
 NAME = re.compile(r".+@\d+@(?P<rank>\d+)@(?P<hash>-?[0-9a-f]+)@(half|double|bool|(b?float|u?int|fp8)(\d+|_e\dm\d\w*)?)(@\d+)?(@[^@]+%[^@]*)*\.pt")
 
+Leftovers = Iterable[tuple[str, set[int]]]  # the directories of exited ranks, each with the hashes of the chunks that must stay
 
-def paths_to_clear(directory: str, rank: int) -> Iterator[str]:
+
+def paths_to_clear(directory: str, leftovers: Leftovers, rank: int) -> Iterator[str]:
     """Yields the chunk files in a rank's directory, and those of earlier runs, for any model.
 
     An engine without the plugin leaves the files of all its ranks in local_disk itself, perhaps among a user's own.
     """
-    root = os.path.dirname(directory)
     yield from _chunk_files(directory)
-    for abandoned in _directories.abandoned(directory):
-        yield from _chunk_files(abandoned)
-    yield from _chunk_files(root, rank)
+    for leftover, spared in leftovers:
+        yield from (path for path in _chunk_files(leftover) if hash_of(path) not in spared)
+    yield from _chunk_files(os.path.dirname(directory), rank)
 
 
-def earlier_paths(directory: str, keys: Iterable[Key]) -> Iterator[str]:
+def earlier_paths(leftovers: Leftovers, keys: Iterable[Key]) -> Iterator[str]:
     """Yields the files that ranks which have exited have left of these chunks. Their names also depend on the settings of those runs."""
-    hashes = {f"{key.chunk_hash:x}" for key in keys}
-    for abandoned in _directories.abandoned(directory):
-        yield from (path for path in _chunk_files(abandoned) if (match := NAME.fullmatch(os.path.basename(path))) and match["hash"] in hashes)
+    hashes = {key.chunk_hash for key in keys}
+    for leftover, spared in leftovers:
+        wanted = hashes - spared
+        yield from (path for path in _chunk_files(leftover) if hash_of(path) in wanted)
+
+
+def hash_of(path: str) -> int | None:
+    match = NAME.fullmatch(os.path.basename(path))
+    return int(match["hash"], 16) if match else None
 
 
 def _chunk_files(directory: str, rank: int | None = None) -> Iterator[str]:

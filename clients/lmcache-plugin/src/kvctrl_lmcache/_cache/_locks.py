@@ -5,11 +5,15 @@ localflock keep their locks on one machine. The file therefore names that reach.
 owner renews by touching it, and ends if it exits in order.
 """
 
+import contextlib
 import fcntl
 import os
+import re
+import time
 from pathlib import Path
 
 NAME = "lock"
+DIRECTORY = re.compile(r"kvctrl-[0-9a-f]{32}(?P<draft>\.new)?")
 LEASE_SECONDS = 900.0
 LOCAL = "local"  # the reach on a file system that only one machine can mount. It survives a reboot.
 ENDED = "ended"  # It overwrites the beginning of the reach, so it needs no room on the disk.
@@ -38,6 +42,28 @@ def renew(directory: str) -> float:
     return os.stat(path).st_mtime
 
 
+def renew_or_guess(directory: str) -> float:
+    try:
+        return renew(directory)
+    except OSError:
+        return time.time()
+
+
+def neighbors(own: str) -> list[tuple[str, bool]]:
+    """Returns the directories beside a rank's own, the last to be renewed first, and whether their ranks have exited."""
+    root, now, found = os.path.dirname(own), renew_or_guess(own), []
+    try:
+        names = os.listdir(root)
+    except OSError:
+        return []
+    for match in filter(None, map(DIRECTORY.fullmatch, names)):
+        with contextlib.suppress(OSError):
+            renewed = os.stat(os.path.join(directory := os.path.join(root, match[0]), NAME)).st_mtime
+            if directory != own and (not match["draft"] or now - renewed > LEASE_SECONDS):  # A new draft may be about to be locked.
+                found.append((renewed, directory))
+    return [(directory, has_exited(directory, now)) for _, directory in sorted(found, reverse=True)]
+
+
 def end(lock: int) -> None:
     os.pwrite(lock, ENDED.encode(), 0)
     os.fsync(lock)
@@ -48,9 +74,7 @@ def has_exited(directory: str, now: float) -> bool:
         with open(os.path.join(directory, NAME), errors="replace") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             reach = lock.read(256)
-            if reach.startswith(ENDED) or (reach or LOCAL) == _reach(lock.fileno()):  # An empty file, as 0.16 wrote it, is no lease.
-                return True
-            return bool(reach) and now - os.fstat(lock.fileno()).st_mtime > LEASE_SECONDS
+            return reach.startswith(ENDED) or reach == _reach(lock.fileno()) or now - os.fstat(lock.fileno()).st_mtime > LEASE_SECONDS
     except OSError:
         return False
 

@@ -16,17 +16,17 @@ from array import array
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from functools import partial
-from typing import cast
+from typing import NamedTuple, Protocol, cast
 from weakref import WeakKeyDictionary
 
-from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens
+from .._lmcache import CPU, DISK, CPUBackend, DiskBackend, Engine, Key, Tokens, Worker
 from . import _cpu, _eviction_order
 from ._eviction_holds import Hold, Usage, hold_file, hold_page
 
 MAX_PINS = 10_000  # in one cache. Prompts that differ only after their last cached chunk take no more of its space.
 PAGE_SIZE, MAX_COMMAND_ID = 1000, 150  # These keep a page below 1 MiB, which is the most that kvctrl reads.
 UNPIN, UNPIN_ALL, LIST = "unpin", "unpin-all", "list="
+ALL = "*"  # in place of a prompt's digest
 
 
 @dataclass(frozen=True)
@@ -51,44 +51,65 @@ class _Pin:
     length: int  # of its whole prompt
     command_id: str  # of the command that has made or last repeated it
     chunks: list[tuple[int, Hold]]  # with the length of the prefix that each completes
-    timer: TimerHandle | None
+    expires: float | None  # by the loop's clock
+    timer: TimerHandle | None = None
 
     @property
     def tokens(self) -> int:
         return self.chunks[-1][0] if self.chunks else 0
 
 
+class Description(NamedTuple):
+    command_id: str
+    length: int
+    ttl: float | None  # what remains of it
+    chunks: list[tuple[int, Key]]
+
+
+class Observer(Protocol):
+    """It is called under the lock of the pins."""
+
+    def changed(self, name: str) -> None: ...
+
+    def released(self, name: str) -> None:
+        """It is called even if no such pin exists. The name can be ALL."""
+
+
 class Pins:
     """The pinned prompts of one cache. Each holds a prefix of its own, so prompts that share chunks end independently."""
 
     def __init__(self, max_bytes: int, loop: AbstractEventLoop) -> None:
-        """All methods but cut must be called in the loop's thread."""
+        """All methods but cut, get and restore must be called in the loop's thread."""
+        self.observer: Observer | None = None
         self._max_bytes, self._loop = max_bytes, loop
         self._pins: dict[str, _Pin] = {}
         self._usage = Usage()
         self._by_chunk: dict[Key, set[_Pin]] = {}
-        self._lock = threading.Lock()  # It is taken before those of the backends.
+        self.lock = threading.Lock()  # It is taken before those of the backends.
 
     def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> Response:
         """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
-        name = digest(prompt)
-        with self._lock:
-            pin, is_limited = _Pin(name, len(prompt), command_id[:MAX_COMMAND_ID], [], None), False
-            for length, hold in chunks:
-                if hold is None:
-                    break
-                self._usage.add(hold.copy, hold.size)
-                self._by_chunk.setdefault(hold.key, set()).add(pin)
-                pin.chunks.append((length, hold))
-                if self._usage.bytes > self._max_bytes or (len(self._pins) >= MAX_PINS and name not in self._pins):
-                    self._shorten(pin, len(pin.chunks) - 1)
-                    is_limited = True
-                    break
-            self._remove(name)
-            if pin.chunks:
-                self._pins[name] = pin
-                pin.timer = None if ttl is None else self._loop.call_later(ttl, self.end, name)
-            return Response(pin.tokens, is_limited)
+        with self.lock:
+            pin = _Pin(digest(prompt), len(prompt), command_id[:MAX_COMMAND_ID], [], None if ttl is None else self._loop.time() + ttl)
+            is_limited = self._add(pin, chunks)
+        self._start_timer(pin)
+        return Response(pin.tokens, is_limited)
+
+    def restore(self, name: str, earlier: Description, hold: Callable[[Key], Hold | None], is_wanted: Callable[[], bool]) -> bool:
+        """Brings back an earlier run's pin, unless the prompt has a newer one, and reports whether any of it has come back."""
+        with self.lock:
+            if name in self._pins or not is_wanted():
+                return False
+            pin = _Pin(name, earlier.length, earlier.command_id, [], None if earlier.ttl is None else self._loop.time() + earlier.ttl)
+            self._add(pin, ((length, hold(key)) for length, key in earlier.chunks))
+        self._loop.call_soon_threadsafe(self._start_timer, pin)
+        return bool(pin.chunks)
+
+    def get(self, name: str) -> Description | None:
+        with self.lock:
+            if (pin := self._pins.get(name)) is None:
+                return None
+            return Description(pin.command_id, pin.length, self._remaining(pin), [(length, hold.key) for length, hold in pin.chunks])
 
     def unpin(self, prompt: Tokens) -> int:
         """Returns the length of the prefix that was pinned."""
@@ -96,12 +117,14 @@ class Pins:
 
     def unpin_all(self) -> int:
         """Returns the total length of the prefixes that were pinned."""
-        with self._lock:
+        with self.lock:
+            if self.observer:
+                self.observer.released(ALL)
             return sum(self._remove(name) for name in list(self._pins))
 
     def page(self, after: str) -> dict[str, object]:
         """Describes the next pins in the order of their digests. A pin that ends between two pages shifts no other."""
-        with self._lock:
+        with self.lock:
             names = sorted(name for name in self._pins if name > after)
             return {"pins": [self._describe(name) for name in names[:PAGE_SIZE]], "more": len(names) > PAGE_SIZE}
 
@@ -111,28 +134,57 @@ class Pins:
 
     def is_covered_by_others(self, name: str, key: Key) -> bool:
         """Reports whether a chunk has any pin but that of the prompt with this digest."""
-        with self._lock:
+        with self.lock:
             return any(pin.name != name for pin in self._by_chunk.get(key, ()))
 
     def end(self, name: str) -> int:
         """Is like unpin, for a prompt's digest."""
-        with self._lock:
+        with self.lock:
+            if self.observer:
+                self.observer.released(name)
             return self._remove(name)
 
     def cut(self, keys: Iterable[Key]) -> None:
         """Ends every pin at the first of these chunks, which are leaving the cache."""
         leaving = set(keys)
-        with self._lock:
+        with self.lock:
             for pin in {pin for key in leaving for pin in self._by_chunk.get(key, ())}:
                 self._shorten(pin, next(i for i, (_, hold) in enumerate(pin.chunks) if hold.key in leaving))
                 if not pin.chunks:
                     self._remove(pin.name)
 
+    def _add(self, pin: _Pin, chunks: Iterable[tuple[int, Hold | None]]) -> bool:
+        """Reports whether a limit has cut the pin short."""
+        is_limited = False
+        for length, hold in chunks:
+            if hold is None:
+                break
+            self._usage.add(hold.copy, hold.size)
+            self._by_chunk.setdefault(hold.key, set()).add(pin)
+            pin.chunks.append((length, hold))
+            if self._usage.bytes > self._max_bytes or (len(self._pins) >= MAX_PINS and pin.name not in self._pins):
+                self._shorten(pin, len(pin.chunks) - 1)
+                is_limited = True
+                break
+        self._remove(pin.name)
+        if pin.chunks:
+            self._pins[pin.name] = pin
+            if self.observer:
+                self.observer.changed(pin.name)
+        return is_limited
+
+    def _start_timer(self, pin: _Pin) -> None:
+        with self.lock:
+            if pin.expires is not None and self._pins.get(pin.name) is pin:
+                pin.timer = self._loop.call_at(pin.expires, self.end, pin.name)
+
+    def _remaining(self, pin: _Pin) -> float | None:
+        return None if pin.expires is None else round(max(pin.expires - self._loop.time(), 0), 3)
+
     def _describe(self, name: str) -> dict[str, object]:
         pin = self._pins[name]
         # kvctrl gets the time that is left, because its clock may differ from ours.
-        remaining = None if pin.timer is None else round(max(pin.timer.when() - self._loop.time(), 0), 3)
-        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "length": pin.length, "ttl": remaining}
+        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "length": pin.length, "ttl": self._remaining(pin)}
 
     def _remove(self, name: str) -> int:
         pin = self._pins.pop(name, None)
@@ -145,6 +197,8 @@ class Pins:
         return tokens
 
     def _shorten(self, pin: _Pin, chunks: int) -> None:
+        if self.observer:
+            self.observer.changed(pin.name)
         while len(pin.chunks) > chunks:
             _, hold = pin.chunks.pop()
             self._usage.remove(hold.copy, hold.size)
@@ -187,18 +241,31 @@ def _list(engine: Engine, location: str, after: str) -> Response:
 
 
 def _pin(engine: Engine, prompt: Tokens, location: str, ttl: float | None, command_id: str) -> Response:
-    backend = engine.storage_manager.storage_backends.get(location) if engine.is_healthy() else None
-    if backend is None or engine.lmcache_worker is None:
+    if not engine.is_healthy() or location not in engine.storage_manager.storage_backends or engine.lmcache_worker is None:
         return Response()
-    hold: Callable[[Key], Hold | None]
+    hold = _holder(engine, location)
+    return of(engine, location).pin(prompt, ((length, hold(key)) for length, key in list(keys_of(engine, prompt))), ttl, command_id)
+
+
+def restore(engine: Engine, name: str, earlier: Description, is_wanted: Callable[[], bool]) -> bool:
+    """Is Pins.restore for the engine's disk."""
+    return of(engine, DISK).restore(name, earlier, _holder(engine, DISK), is_wanted)
+
+
+def of(engine: Engine, location: str) -> Pins:
+    """The engine must have the location, and a worker."""
+    backend = engine.storage_manager.storage_backends[location]
+    capacity = _cpu.capacity(cast(CPUBackend, backend)) if location == CPU else cast(DiskBackend, backend).max_cache_size
+    return _by_backend.setdefault(backend, Pins(capacity // 2, cast(Worker, engine.lmcache_worker).loop))
+
+
+def _holder(engine: Engine, location: str) -> Callable[[Key], Hold | None]:
+    backend = engine.storage_manager.storage_backends[location]
     if location == CPU:
         cpu = cast(CPUBackend, backend)
-        hold, set_aside, capacity = partial(hold_page, cpu), partial(_eviction_order.set_aside, cpu.hot_cache, cpu.cpu_lock), _cpu.capacity(cpu)
-    else:
-        disk = cast(DiskBackend, backend)
-        hold, set_aside, capacity = partial(hold_file, disk), partial(_eviction_order.set_aside, disk.dict, disk.disk_lock), disk.max_cache_size
-    pins = _by_backend.setdefault(backend, Pins(capacity // 2, engine.lmcache_worker.loop))
-    return pins.pin(prompt, ((length, set_aside(hold(key))) for length, key in list(keys_of(engine, prompt))), ttl, command_id)
+        return lambda key: _eviction_order.set_aside(cpu.hot_cache, cpu.cpu_lock, hold_page(cpu, key))
+    disk = cast(DiskBackend, backend)
+    return lambda key: _eviction_order.set_aside(disk.dict, disk.disk_lock, hold_file(disk, key))
 
 
 def parse_ttl(option: str) -> float:

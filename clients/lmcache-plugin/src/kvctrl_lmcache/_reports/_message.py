@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
+from .._cache import _directories
 from .._lmcache import Engine, EventSender, Worker
+from .._restarts import _keeper
 from . import _counting
 
 T = TypeVar("T")
@@ -54,7 +56,20 @@ def _report(worker: Worker) -> dict[str, object]:
         "events": {sender.location: sender.sequence_number for sender in run.senders},
         "usage": usage.totals() if usage and engine.metadata.engine_id is not None else None,  # Only vLLM sets it.
         **_probe(engine),
+        **_describe_disk(engine),
     }
+
+
+def _describe_disk(engine: Engine) -> dict[str, object]:
+    if (disk := _keeper.disk_of(engine)) is None:
+        return {}
+    fields = _directories.claim_of(disk).failed_writes.report()
+    if keeper := _keeper.of(engine):
+        fields |= {"persistent": keeper.is_persistent, "recovery": keeper.recovery,
+                   "recovered_chunks": keeper.adoption.chunks, "recovered_pins": keeper.adoption.pins}
+    elif engine.metadata.engine_id is not None and _keeper.is_enabled():  # vLLM is still starting.
+        fields |= {"persistent": True, "recovery": _keeper.RECOVERING}
+    return {"disk": fields}
 
 
 def _probe(engine: Engine) -> dict[str, int]:

@@ -17,11 +17,13 @@ from typing import Any
 from .. import _upstream
 from .._cache import _lookups
 from .._lmcache import VllmConfig
+from .._restarts import _keeper
 from . import _digests
 
 # With these values of --load-format, the weights come from the files that the loader lists, and from nowhere else.
 FORMATS = "auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "pt", "runai_streamer"
 STORE_SETTINGS = "remote_url", "remote_storage_plugins", "storage_plugins", "gds_path", "maru_path"
+BACKGROUND_SHARE = 0.5  # of the cores, if the start does not wait for the result
 MP_CONNECTOR = re.compile(r"lmcache[._]?mp", re.IGNORECASE)  # its name, its module, or one of its options
 
 _logger = logging.getLogger(__package__)
@@ -35,11 +37,11 @@ class _Source:
         self._is_local = 0 < len(self._files) == len(paths)  # They can be in a bucket.
         self._digest: concurrent.futures.Future[str] | None = None
 
-    def start(self) -> concurrent.futures.Future[str]:
+    def start(self, core_share: float = 1) -> concurrent.futures.Future[str]:
         """The thread ends with the hashing, or with the process."""
         if self._digest is None:
             self._digest = concurrent.futures.Future()
-            threading.Thread(target=self._hash, args=(self._digest,), name="kvctrl-checkpoint", daemon=True).start()
+            threading.Thread(target=self._hash, args=(self._digest, core_share), name="kvctrl-checkpoint", daemon=True).start()
         return self._digest
 
     def digest(self) -> str:
@@ -50,10 +52,10 @@ class _Source:
             return ""
         return digest
 
-    def _hash(self, result: concurrent.futures.Future[str]) -> None:
+    def _hash(self, result: concurrent.futures.Future[str], core_share: float) -> None:
         digest = ""
         try:
-            digest = _digests.once_per_node(self._files) if self._is_local else ""
+            digest = _digests.once_per_node(self._files, core_share) if self._is_local else ""
         except OSError as error:
             _logger.warning("kvctrl-lmcache cannot identify the weights by their files: %s", error)
         finally:
@@ -77,16 +79,28 @@ def prepare_weights(original: Callable[..., Any], loader: Any, *args: object, **
         is_known = loader.load_config.load_format in FORMATS
         _sources.append(source := _Source(list(result[1] if isinstance(result, tuple) else result) if is_known else []))
         connector = _describe_connector(config)
-        if MP_CONNECTOR.search(connector) or ("lmcache" in connector.lower() and _names_a_store(config)):
+        if MP_CONNECTOR.search(connector) or ("lmcache" in connector.lower() and _has_any(config, STORE_SETTINGS)):
             source.start()
+        elif "lmcache" in connector.lower() and _keeper.is_enabled() and _has_any(config, ("local_disk",)):
+            source.start(BACKGROUND_SHARE)
     return result
 
 
 def identify(config: VllmConfig, is_needed: bool) -> list[str]:
     """Returns the digest of each source, or nothing if any is unknown."""
-    sources, _sources[:] = _sources.copy(), []
-    digests = [source.digest() for source in sources] if is_needed and config.load_config.load_format in FORMATS else []
-    return digests if all(digests) else []
+    identify_now = identify_later(config)
+    return identify_now() if is_needed else []
+
+
+def identify_later(config: VllmConfig) -> Callable[[], list[str]]:
+    """Returns a function that is like identify, and that any thread may call."""
+    sources, _sources[:] = _sources.copy() if config.load_config.load_format in FORMATS else [], []
+
+    def wait() -> list[str]:
+        digests = [source.digest() for source in sources]
+        return digests if all(digests) else []
+
+    return wait
 
 
 def uses_mp_server(config: VllmConfig) -> bool:
@@ -106,8 +120,8 @@ def _describe_connector(config: VllmConfig) -> str:
     return f"{config.kv_transfer_config.kv_connector} {config.kv_transfer_config.kv_connector_extra_config}"
 
 
-def _names_a_store(config: VllmConfig) -> bool:
-    """Predicts whether LMCache, which has not started yet, will have a shared store. If it is wrong, the hashing only begins later."""
+def _has_any(config: VllmConfig, names: tuple[str, ...]) -> bool:
+    """Predicts whether LMCache, which has not started yet, will have one of these settings. If it is wrong, the hashing only begins later."""
     settings: dict[str, object] = {}
     try:
         with open(os.environ["LMCACHE_CONFIG_FILE"]) as file:
@@ -115,4 +129,4 @@ def _names_a_store(config: VllmConfig) -> bool:
     except Exception:  # There is no file, or LMCache will report what is wrong with it.
         pass
     extra = config.kv_transfer_config.kv_connector_extra_config
-    return any(settings.get(name) or extra.get(f"lmcache.{name}") or os.environ.get(f"LMCACHE_{name.upper()}") for name in STORE_SETTINGS)
+    return any(settings.get(name) or extra.get(f"lmcache.{name}") or os.environ.get(f"LMCACHE_{name.upper()}") for name in names)

@@ -2,6 +2,7 @@
 
 import fcntl
 import hashlib
+import math
 import os
 import re
 import tempfile
@@ -44,16 +45,16 @@ def are_unchanged(files: list[File]) -> bool:
     return examine(file.path for file in files) == files
 
 
-def of_files(files: list[File]) -> str:
+def of_files(files: list[File], core_share: float = 1) -> str:
     """Returns a digest of the files' contents. It raises OSError if they have changed since they were examined."""
-    with ThreadPoolExecutor(min(MAX_THREADS, len(os.sched_getaffinity(0))), "kvctrl-digest") as pool:
+    with ThreadPoolExecutor(min(MAX_THREADS, math.ceil(core_share * len(os.sched_getaffinity(0)))), "kvctrl-digest") as pool:
         digests = list(pool.map(lambda file: _name_in_hub(file) or _sha256(file), files))
     if not are_unchanged(files):
         raise OSError("the files have changed")
     return _weights.digest(digests)
 
 
-def once_per_node(files: list[File]) -> str:
+def once_per_node(files: list[File], core_share: float = 1) -> str:
     """Is like of_files, but uses the result of another process that has the same files, and is still running.
 
     That process holds a lock on a small file: an exclusive one while it hashes, and a shared one once it has written the result there.
@@ -63,15 +64,15 @@ def once_per_node(files: list[File]) -> str:
     try:
         record = os.open(os.path.join(tempfile.gettempdir(), name), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError:
-        return of_files(files)
+        return of_files(files, core_share)
     try:
-        return _share(record, files) or of_files(files)  # The record stays open until the process exits.
+        return _share(record, files, core_share) or of_files(files, core_share)  # The record stays open until the process exits.
     except OSError:
         os.close(record)
-        return of_files(files)
+        return of_files(files, core_share)
 
 
-def _share(record: int, files: list[File]) -> str:
+def _share(record: int, files: list[File], core_share: float) -> str:
     """Returns an empty string if the process that was hashing has failed."""
     if os.fstat(record).st_uid != os.getuid():
         raise PermissionError("the record belongs to another user")
@@ -81,7 +82,7 @@ def _share(record: int, files: list[File]) -> str:
         pass
     else:
         os.ftruncate(record, 0)
-        os.write(record, of_files(files).encode())
+        os.write(record, of_files(files, core_share).encode())
     fcntl.flock(record, fcntl.LOCK_SH)
     return os.pread(record, 64, 0).decode()
 

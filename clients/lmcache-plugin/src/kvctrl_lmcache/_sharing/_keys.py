@@ -54,10 +54,11 @@ def make_key_by_hash(original: Callable[..., Key], database: TokenDatabase, *arg
     return shared_key(database.metadata, key) if _is_asking_store.get() else key
 
 
-def shared_key(metadata: Metadata, key: Key) -> Key:
+def shared_key(metadata: Metadata, key: Key, model: str | None = None) -> Key:
+    """model is an Identity.shared, by default that of the engine's current weights."""
     adapter = (key.request_configs or {}).get(_labels.FILES, "")
     shared = copy.copy(key)
-    shared.model_name = _name(metadata.model_name, tuple(metadata.kv_shape), _shared, str(adapter))
+    shared.model_name = _name(metadata.model_name, tuple(metadata.kv_shape), model or _shared, str(adapter))
     return shared
 
 

@@ -23,6 +23,7 @@ class _Label:
 
 
 _by_hash: WeakValueDictionary[object, _Label] = WeakValueDictionary()
+_by_id: WeakValueDictionary[int, _Label] = WeakValueDictionary()  # The memory and the disk can have different labels for one hash.
 
 
 def restore(key: Key) -> None:
@@ -40,6 +41,7 @@ def assign(key: Key, adapters: Mapping[str, str]) -> None:
     label = _by_hash.get(key.chunk_hash)
     if label is None or not adapters.items() <= label.adapters.items():
         _by_hash[key.chunk_hash] = label = _Label(adapters)
+        _by_id[id(label)] = label
     key.request_configs = (key.request_configs or {}) | {_LABEL: label}
 
 
@@ -56,7 +58,7 @@ def has_other_files(name: str, files: str, key: Key) -> bool:
 
 
 def any_has_other_files(name: str, files: str) -> bool:
-    labels = (reference() for reference in _by_hash.valuerefs())  # This is a copy, so other threads can add labels.
+    labels = (reference() for reference in _by_id.valuerefs())  # This is a copy, so other threads can add labels.
     return any(label and label.adapters.get(name, files) != files for label in labels)
 
 

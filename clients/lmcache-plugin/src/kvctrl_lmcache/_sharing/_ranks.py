@@ -1,12 +1,14 @@
 """What the scheduler asks of each rank, when the engine starts and when its weights may have changed."""
 
+from concurrent.futures import Future
 from functools import partial
 from weakref import WeakSet
 
 from .._cache import _emptying
 from .._lmcache import OWN_BACKENDS, Adapter, Connector, Engine, RankWorker
 from .._mp import _names
-from . import _checkpoint, _checksum, _keys, _labels, _settings, _weights
+from .._restarts import _keeper
+from . import _checkpoint, _checksum, _keys, _labels, _origins, _settings, _weights
 
 connectors: WeakSet[Connector] = WeakSet()  # the in-process ones of this process: the scheduler's, a rank's, or both
 
@@ -18,6 +20,22 @@ def switches(worker: RankWorker) -> set[str]:
 def shared_stores(_worker: RankWorker) -> list[str]:
     engine = _storing_engine()
     return sorted(engine.storage_manager.storage_backends.keys() - OWN_BACKENDS) if engine else []
+
+
+def keeps_disk(_worker: RankWorker) -> bool:
+    engine = _storing_engine()
+    return engine is not None and _keeper.disk_of(engine) is not None and _keeper.is_enabled()
+
+
+def keep_disk(worker: RankWorker, run: str, ranks: int, identity: _weights.Identity, known: str | _origins.Evidence) -> None:
+    """Lets the rank's disk outlive the engine. known is the origin of the weights, or what it takes besides the digests of their files."""
+    origin: Future[str] = Future()
+    if isinstance(known, str):
+        origin.set_result(known)
+    else:
+        origin = _origins.find_later(_checkpoint.identify_later(worker.vllm_config), known, run, ranks)
+    if keeps_disk(worker) and (engine := _storing_engine()):
+        _keeper.start(engine, run, identity, origin)
 
 
 def identify_files(worker: RankWorker, is_needed: bool) -> list[str]:

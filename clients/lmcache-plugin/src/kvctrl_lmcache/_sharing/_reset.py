@@ -42,6 +42,7 @@ def init_kv_output_aggregator(original: Callable[..., None], executor: Executor,
     if executor not in _trackers:
         _trackers[executor] = Tracker(executor)
     _trackers[executor].start(executor)
+    _trackers[executor].keep_disks(executor)
     _exit.mark_started()
     ask_ranks(executor, _exit.mark_started)
 

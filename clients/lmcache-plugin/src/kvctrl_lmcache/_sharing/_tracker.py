@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from .._lmcache import Adapter, CacheLayout, EngineCore, Executor, Request
 from .._mp import _names
-from . import _adapters, _generations, _plugins, _ranks, _settings, _weights
+from . import _adapters, _generations, _origins, _plugins, _ranks, _settings, _weights
 
 T = TypeVar("T")
 
@@ -29,11 +29,18 @@ class Tracker:
         config = executor.vllm_config
         switches = set().union(*ask_ranks(executor, _ranks.switches))
         is_shared = layouts is not None or any(ask_ranks(executor, _ranks.shared_stores))
-        files = ask_ranks(executor, _ranks.identify_files, is_shared)
+        is_deferred = not is_shared and any(ask_ranks(executor, _ranks.keeps_disk))  # The start does not wait for a disk's identity.
+        files = [[]] if is_deferred else ask_ranks(executor, _ranks.identify_files, is_shared)
         self._layers = "" if layouts is None else _settings.digest_layers(layouts)
         self._is_complete = True  # The checksum covers all weights.
         self._first_checksum = self._checksum = self._compute_checksum(executor)
-        self._first_origin = self._find_origin(executor, files, is_shared)
+        foreign = sorted(set().union(*ask_ranks(executor, _plugins.foreign))) if is_shared or is_deferred else []
+        evidence = _origins.Evidence(self._checksum, self._is_complete, foreign)
+        origin = _origins.find(files, evidence)
+        if is_shared:
+            _warn_of_limits(origin, foreign)
+        self._disks_origin = evidence if is_deferred else origin
+        self._first_origin = origin or uuid.uuid4().hex
         self._identity = _weights.Identity(_settings.digest_basic(config, switches), self._checksum,
                                            _weights.describe_division(config.parallel_config), _settings.digest_further(config, switches),
                                            origin=self._first_origin)
@@ -49,6 +56,11 @@ class Tracker:
     def start(self, executor: Executor) -> None:
         _ranks.start(None, self._identity, self._layers)
         ask_ranks(executor, _ranks.start, self._identity, self._layers)
+
+    def keep_disks(self, executor: Executor) -> None:
+        """Call it once, when the ranks have their in-process connectors."""
+        if any(disks := ask_ranks(executor, _ranks.keeps_disk)):
+            ask_ranks(executor, _ranks.keep_disk, uuid.uuid4().hex, len(disks), self._identity, self._disks_origin)
 
     def verify(self, core: EngineCore, distrust: bool = False) -> bool | None:
         """Follows a change of the weights, and reports whether the old chunks are gone. It returns None if nothing has changed.
@@ -118,23 +130,6 @@ class Tracker:
         if any(ask_ranks(core.model_executor, _ranks.replace_adapter, name, files)):
             self.empty(core)
 
-    def _find_origin(self, executor: Executor, files: list[list[str]], is_shared: bool) -> str:
-        """Returns what identifies the first weights in shared keys. Their files alone do so only if no foreign code has loaded them."""
-        if all(files):
-            origin = _weights.digest(sorted(set().union(*files)))  # Only the last pipeline stage loads a draft model.
-        elif self._is_complete:
-            origin = self._checksum
-        else:
-            origin = uuid.uuid4().hex
-            if is_shared:
-                _logger.warning("kvctrl-lmcache can identify these weights neither by their files nor by a checksum, so no other engine "
-                                "shares their chunks. Load them from a directory, or from the Hub")
-        if is_shared and (foreign := sorted(set().union(*ask_ranks(executor, _plugins.foreign)))):
-            _logger.warning("kvctrl-lmcache: %s may change the weights, so this engine shares a store or an MP server only with engines that "
-                            "have the same plugins, and equal weights in memory", " and ".join(foreign))
-            return _weights.digest([origin, foreign, self._is_complete and self._checksum])
-        return origin
-
     def _begin_generation(self, core: EngineCore) -> None:
         if not self.has_blocks:
             return
@@ -153,6 +148,15 @@ class Tracker:
         checksums, are_complete = zip(*ask_ranks(executor, _ranks.checksum))
         self._is_complete = all(are_complete) and executor.vllm_config.parallel_config.data_parallel_size == 1
         return _weights.digest(checksums)
+
+
+def _warn_of_limits(origin: str, foreign: list[str]) -> None:
+    if not origin:
+        _logger.warning("kvctrl-lmcache can identify these weights neither by their files nor by a checksum, so no other engine "
+                        "shares their chunks. Load them from a directory, or from the Hub")
+    if foreign:
+        _logger.warning("kvctrl-lmcache: %s may change the weights, so this engine shares a store or an MP server only with engines that "
+                        "have the same plugins, and equal weights in memory", " and ".join(foreign))
 
 
 def _repeat_lookups(core: EngineCore) -> None:

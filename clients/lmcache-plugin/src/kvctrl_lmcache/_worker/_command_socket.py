@@ -6,6 +6,7 @@ kvctrl sends a prompt's clear as a pin message with the suffix CLEAR on its loca
 module would ignore the tokens, and empty the whole location.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -13,8 +14,9 @@ from typing import Any
 import msgspec
 
 from .._cache import _clearing, _pins
-from .._lmcache import DISK, Engine, Worker
+from .._lmcache import CPU, DISK, Engine, Worker
 from .._moves import _options
+from .._restarts import _keeper
 from . import _fence
 
 CLEAR = ";clear"
@@ -69,6 +71,8 @@ class _CommandSocket:
             response = _pins.Response(await _clearing.clear_prompt(engine, pin.tokens, header.location.removesuffix(CLEAR), seconds))
         else:
             response = _pins.run(engine, pin.tokens, header.location, pin.worker_event_id)
+            if not header.location.startswith(CPU) and _pins.LIST not in header.location and (keeper := _keeper.of(engine)):
+                await asyncio.to_thread(keeper.save_pins)
         return response and {"type": "PinWorkerRetMsg", **asdict(response)}
 
 
