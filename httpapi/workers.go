@@ -212,6 +212,8 @@ type ListedInstance struct {
 	Workers  []listedWorker `json:"workers"`
 	// HitRate is nil if the engine does not report its tokens.
 	HitRate *hitrate.EngineFigures `json:"hit_rate,omitempty"`
+	// Disk is nil if the engine does not report one.
+	Disk *ListedDisk `json:"disk,omitempty"`
 }
 
 type listedWorker struct {
@@ -266,7 +268,7 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 	all := Instances{Instances: []ListedInstance{}}
 	for _, inst := range s.opts.State.Registry().Instances() {
 		row := ListedInstance{Instance: inst.Instance, Keys: inst.Keys, Workers: []listedWorker{},
-			HitRate: s.opts.Reports.Engine(inst.Instance)}
+			HitRate: s.opts.Reports.Engine(inst.Instance), Disk: s.diskOf(inst)}
 		for _, worker := range inst.Workers {
 			row.Workers = append(row.Workers, listedWorkerOf(worker))
 		}

@@ -136,6 +136,17 @@ func (c *Collector) Worker(info registry.WorkerInfo) (Worker, bool) {
 	return w.worker(info), true
 }
 
+// LastDisk returns the disk in a worker's last report, even if it has been removed since. It returns false if the
+// worker has sent no report recently.
+func (c *Collector) LastDisk(worker registry.WorkerRef) (*pluginwire.Disk, bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if w := c.watches[worker]; w != nil {
+		return w.report.Disk, true
+	}
+	return nil, false
+}
+
 // Unconnected returns for how long no replica has had a connection for cache events, although workers are registered.
 func (c *Collector) Unconnected() time.Duration {
 	c.mu.Lock()

@@ -20,6 +20,8 @@ type Worker struct {
 	// ChunkSize and ProbeKey are those of pluginwire.Report.
 	ChunkSize int
 	ProbeKey  registry.Key
+	// Disk is that of the last report. It must not be modified.
+	Disk *pluginwire.Disk
 	// Missing counts the cache events that the worker has sent to the locations that have been stalled for at least
 	// StallTime. Stalled is the time since the first of them.
 	Missing int64
@@ -91,7 +93,7 @@ func (w *watch) uptime() time.Duration { return time.Duration(w.report.UptimeMs)
 
 // worker returns what the watch shows. info is current, so a stall ends as soon as an event has been applied.
 func (w *watch) worker(info registry.WorkerInfo) Worker {
-	result := Worker{ChunkSize: w.report.ChunkSize, ProbeKey: registry.Key(w.report.ProbeKey)}
+	result := Worker{ChunkSize: w.report.ChunkSize, ProbeKey: registry.Key(w.report.ProbeKey), Disk: w.report.Disk}
 	for location, s := range w.streams {
 		stalled := w.uptime() - s.firstMissing
 		if s.sent <= s.settled || stalled < StallTime || appliedEvents(info, location) != s.applied {

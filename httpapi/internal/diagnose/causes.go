@@ -220,7 +220,7 @@ func (x *explainer) checkRemovedWorkers() {
 		told[d.Why]++
 		code := "worker_deregistered"
 		how := "deregistered at %s"
-		advice := "No action needed if this was intended: an engine loses its in-memory chunks when it stops."
+		advice := "No action needed if this was intended."
 		if d.Why == registry.DepartedExpired {
 			code = "worker_expired"
 			how = "expired at %s after it stopped sending messages"
@@ -231,6 +231,7 @@ func (x *explainer) checkRemovedWorkers() {
 		if w, back := x.reg.Worker(d.WorkerRef); back {
 			now = fmt.Sprintf("now holds %d after registering again", w.Keys)
 		}
+		advice += " " + x.describeRestart(d.WorkerRef)
 		reasons.Add(code, advice, "worker %q/%d "+how+"; it held %s and %s", d.Instance, d.Worker,
 			time.UnixMicro(int64(d.At)).UTC().Format("2006-01-02T15:04:05Z"), plural.Count(d.Keys, "chunk"), now)
 	}

@@ -26,8 +26,9 @@ func DescribeDrop(drop reports.Drop, fleet hitrate.EngineFigures) problem.Findin
 		cause = "clears: engines compute chunks again that a command or a reset had removed (" + engines + ")"
 		advice = "no action needed if that was intended; kvctrld events lists the commands"
 	case reports.Restarts:
-		cause = "restarts: engines have started with empty caches, or stopped (" + engines + ")"
-		advice = "no action needed if that was intended: the rate recovers as the caches fill"
+		cause = "restarts: engines have started with empty memory, or stopped (" + engines + ")"
+		advice = "no action needed if that was intended: the rate recovers as the caches fill. Only a disk " +
+			"survives a restart, and kvctrld instances shows what each engine has recovered from its own"
 	case reports.NewPrompts:
 		cause = "new prompts: engines compute more tokens that they have never held"
 		advice = "if prompts should repeat, check that their beginning has not changed, and that the router sends a " +

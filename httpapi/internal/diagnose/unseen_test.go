@@ -40,6 +40,7 @@ type reportingWorker struct {
 	probe           lmcache.Key
 	sent, delivered int64
 	hasOldPlugin    bool
+	disk            *pluginwire.Disk
 }
 
 func (*reportingFleet) OtherMembers() []string { return nil }
@@ -108,7 +109,7 @@ func (f *reportingFleet) run(d time.Duration, traffic func()) (found []problem.F
 			if !w.hasOldPlugin {
 				f.collector.Receive(w.ref, pluginwire.Report{Run: uint64(w.started.UnixNano()),
 					UptimeMs: time.Since(w.started).Milliseconds(), ChunkSize: w.chunkSize, ProbeKey: uint64(w.probe),
-					Events: map[string]int64{registry.CPULocation: w.sent}})
+					Events: map[string]int64{registry.CPULocation: w.sent}, Disk: w.disk})
 			}
 		}
 		f.reg.Load().ApplyLivenessReport(liveness)

@@ -48,6 +48,12 @@ var (
 		Remedy: "restart it with PYTHONHASHSEED=0 and the same pre_caching_hash_algorithm as the other engines, or " +
 			"add its seed to the replicas' --hash-seeds",
 	})
+	DiskWritesFail = Workers.define(Type{
+		Code: "disk_writes_fail", Severity: Urgent,
+		Cause: "No write to an engine's disk cache has succeeded for a minute, so only its memory takes new chunks",
+		Remedy: "check that the volume of its local_disk is mounted and writable. If it is full, free some room, and " +
+			"lower max_local_disk_size, which applies to each rank",
+	})
 	HitRateDropped = Workers.define(Type{
 		Code: "hit_rate_dropped", Severity: Notice,
 		Cause: "The [served hit rate](../monitoring.md#cache-hit-rate) is at least 10 points lower than it was " +

@@ -6,7 +6,7 @@ import (
 	"fmt"
 )
 
-// MaxReportBytes is about ten times the size of a report from an engine with a disk.
+// MaxReportBytes is several times the size of a report from an engine with a disk.
 const MaxReportBytes = 4 << 10
 
 // Report is what a worker says about itself in each heartbeat, and in its deregistration. Its counts are totals since
@@ -23,7 +23,34 @@ type Report struct {
 	ProbeKey  uint64 `json:"probe_key,omitempty"`
 	// Usage is sent only by the first rank of an engine, because all ranks serve the same requests.
 	Usage *Usage `json:"usage,omitempty"`
+	// Disk is nil without a disk cache, and with the plugin of 0.17, whose disk does not survive a restart.
+	Disk *Disk `json:"disk,omitempty"`
 }
+
+// Disk describes a worker's disk cache.
+type Disk struct {
+	// Persistent is true if its chunks and pins will survive a restart.
+	Persistent bool `json:"persistent,omitempty"`
+	// The counts are those of the chunks and pins that it has adopted from an exited worker.
+	Recovery        Recovery `json:"recovery,omitempty"`
+	RecoveredChunks int64    `json:"recovered_chunks,omitempty"`
+	RecoveredPins   int64    `json:"recovered_pins,omitempty"`
+	// FailedWrites counts the writes since the last that succeeded. The times are the ages of the first and the last of
+	// them, and WriteError is the last one's error.
+	FailedWrites   int64  `json:"failed_writes,omitempty"`
+	FirstFailureMs int64  `json:"first_failure_ms,omitempty"`
+	LastFailureMs  int64  `json:"last_failure_ms,omitempty"`
+	WriteError     string `json:"write_error,omitempty"`
+}
+
+// Recovery is the progress of a worker in adopting the disk cache of an exited one.
+type Recovery string
+
+const (
+	Recovered  Recovery = ""           // It will adopt nothing more.
+	Recovering Recovery = "recovering" // It is identifying its weights, or adopting.
+	Waiting    Recovery = "waiting"    // for a worker on the same volume to exit
+)
 
 // Usage counts an engine's requests and evictions.
 type Usage struct {

@@ -31,7 +31,8 @@ func newInstances() *clientCommand {
 		})
 	c.Long = "Lists the engines and MP servers with their cache usage and health. A PATTERN selects instances by " +
 		"their ID, and may contain the wildcards * and ?.\n\n" +
-		"PLUGIN shows whether each engine has the current plugin, kvctrl-lmcache.\n\n" +
+		"PLUGIN shows whether each engine has the current plugin, kvctrl-lmcache. A second table shows what the " +
+		"engines with a disk have recovered from it since their start.\n\n" +
 		"L2 shows the usage of each of a server's own disks against its limit, or against its declared capacity if " +
 		"it has no limit. For shared storage, see kvctrld storage."
 	c.Aliases = []string{"engines", "servers"}
@@ -110,12 +111,37 @@ func (c *clientCommand) listEngines(filter nameFilter) error {
 				}
 			}
 		}
+		printDisks(w, fleet.Instances)
 	})
 	if len(outdated) > 0 {
 		fmt.Fprintf(c.ErrOrStderr(), "kvctrld: warning: the plugin is outdated on %s: %s\n",
 			plural.Count(len(outdated), "engine"), pluginwire.OutdatedAdvice)
 	}
 	return err
+}
+
+// printDisks prints a table of the engines that report a disk, if there are any.
+func printDisks(w io.Writer, engines []httpapi.ListedInstance) {
+	hasHeader := false
+	for _, engine := range engines {
+		disk := engine.Disk
+		if disk == nil {
+			continue
+		}
+		if !hasHeader {
+			row(w)
+			row(w, "INSTANCE", "DISK SURVIVES A RESTART", "RECOVERY", "RECOVERED CHUNKS", "RECOVERED PINS")
+			hasHeader = true
+		}
+		recovery := "in progress"
+		switch disk.Recovery {
+		case pluginwire.Recovered:
+			recovery = "done"
+		case pluginwire.Waiting:
+			recovery = "waits for an engine to exit"
+		}
+		row(w, engine.Instance, formatYesNo(disk.Persistent), recovery, disk.Chunks, disk.Pins)
+	}
 }
 
 // formatPlugin returns the table cell that describes a worker's engine plugin.

@@ -41,8 +41,8 @@ func (e *engine) damageAdvice() string {
 			"version of LMCache, with working GPU kernels and no lossy serde, and restart both. If this repeats, " +
 			"report it as a bug."
 	}
-	return stopTraffic + "Check that it runs a supported pair of vLLM and LMCache, and restart it. If this repeats, " +
-		"report it as a bug."
+	return stopTraffic + "Check that it runs a supported pair of vLLM and LMCache, and restart it without the " +
+		"files in its local_disk, which it would recover. If this repeats, report it as a bug."
 }
 
 func (e *engine) notLoadedAdvice() string {

@@ -37,8 +37,8 @@ func (v *verifier) checkPeer(ctx context.Context, r route) Check {
 	}
 	c := comparison{wording: wording{
 		name: peerCheck, when: "after a read from " + source,
-		damaged: "Remove enable_async_loading from these engines, and restart them, because wrong chunks spread. " +
-			damagedTransferAdvice,
+		damaged: "Remove enable_async_loading from these engines, and restart them without the files in their " +
+			"local_disk, because wrong chunks spread. " + damagedTransferAdvice,
 		noisy: noisyPairAdvice,
 		notLoaded: fmt.Sprintf("This engine's log says why it does not read from %s. Both engines need the same "+
 			"weights and settings, and must be able to reach each other on all ports. "+
