@@ -1,4 +1,4 @@
-"""Checks that engines with the same local_disk neither load nor delete each other's files, and that those of exited ones are deleted."""
+"""Checks that engines with the same local_disk neither load nor delete each other's files, and that commands delete those of exited ones."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from real_vllm.outputs import PROMPT_CHUNKS, TOLERANCE, Engine, OutputChecker, P
 from real_vllm.variants import ModelLink, Variants
 
 CHUNK_FILES = "kvctrl-*/*.pt"
+FORGETFUL = {"KVCTRL_KEEP_DISK": "0"}
 
 
 class DisksTest:
@@ -63,13 +64,12 @@ class DisksTest:
         self._check_from_disk(engine, prompt)
         fixture.kvctrld("clear", f"{engine.name}/{DISK}")
         expect("files after the clear", self._chunks() | {path for path in self._root.iterdir() if path.is_file()}, unrelated)
-        eventually("number of directories", lambda: len(list(self._root.glob("kvctrl-*"))), 2, seconds=180)
 
     def delete_after_restart(self) -> None:
-        """A delete removes the prompt's files of an engine that has just exited, without waiting for the next sweep."""
+        """A delete removes the prompt's files of an engine that has just exited, without waiting for the next sweep. It does not keep its disk."""
         fixture = self._fixture
         others = self._chunks()
-        old = fixture.add_engine("vllm-restarted", yaml=self._yaml)
+        old = fixture.add_engine("vllm-restarted", yaml=self._yaml, variables=FORGETFUL)
         prompt = self._outputs.store(old, "deleted")
         eventually("number of new files", lambda: len(self._chunks() - others), PROMPT_CHUNKS)
         files = self._chunks() - others
@@ -82,6 +82,7 @@ class DisksTest:
         fixture.kvctrld("delete", new.name, prompt.flag)
         expect("files of the deleted prompt", self._chunks() & files, set())
         self._outputs.check(new, prompt, cached=0)
+        eventually("whether the directory exists", lock.parent.exists, False, seconds=180)
 
     def _check_from_disk(self, engine: Engine, prompt: Prompt) -> None:
         self._fixture.kvctrld("clear", engine.name)

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from real_vllm.in_process_fixture import InProcessFixture
+from real_vllm.in_process_recipe import Recipe
 from real_vllm.launcher import Launcher
 from real_vllm.model import Model
 from real_vllm.outputs import expect
@@ -21,6 +22,7 @@ SHARDS = 5
 SHARD_BYTES = int(float(os.environ.get("CHECKPOINT_GB", 10)) * 1e9) // SHARDS
 ROUNDS = 3
 MAX_ADDED_SHARE = 0.1
+MAX_ADDED_BY_DISK = 0.02  # The start does not wait for the hashing.
 
 
 def run(launcher: Launcher) -> None:
@@ -49,7 +51,8 @@ def _write_checkpoint(launcher: Launcher, home: Path) -> tuple[Path, Path]:
 def _compare_starts(launcher: Launcher, directory: Path, snapshot: Path) -> None:
     fixture = InProcessFixture(launcher, Model(str(directory)), has_engines=False)
     store = f"remote_url: fs://localhost:0{launcher.run_dir}/store\n"
-    setups = {"no shared store": (directory, ""), "a directory": (directory, store), "the Hub's cache": (snapshot, store)}
+    setups = {"no shared store": (directory, ""), "a directory": (directory, store), "the Hub's cache": (snapshot, store),
+              "a directory and only a disk": (directory, Recipe().disk_yaml(f"{launcher.run_dir}/disk"))}
     seconds: dict[str, list[float]] = {name: [] for name in setups}
     fixture.stop_engine(fixture.add_engine("vllm-warm-up"))
     for number, (name, (model, yaml)) in enumerate([*setups.items()] * ROUNDS):
@@ -65,6 +68,7 @@ def _compare_starts(launcher: Launcher, directory: Path, snapshot: Path) -> None
     print(f"  starts with {SHARDS * SHARD_BYTES / 1e9:g} GB of files in memory, on {len(os.sched_getaffinity(0))} cores:")
     for name, times in seconds.items():
         print(f"    {name}: {', '.join(f'{each:.1f} s' for each in times)} (median {added[name]:+.1%})", flush=True)
+    expect(f"whether a disk adds at most {MAX_ADDED_BY_DISK:.0%}", added["a directory and only a disk"] <= MAX_ADDED_BY_DISK, True)
     expect(f"whether hashing adds at most {MAX_ADDED_SHARE:.0%}", max(added.values()) <= MAX_ADDED_SHARE, True)
 
 

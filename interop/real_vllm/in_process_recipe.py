@@ -46,8 +46,11 @@ class Recipe:
         text += self._page.block("enable_p2p:", {"8200": rank_ports(), "8201": rank_ports()})
         text += "extra_config: {p2p_socket_recv_timeout_ms: 100000}\n"  # On a busy machine, a held transfer can exceed 30 s.
         if disk:
-            text += "local_disk: disk\nmax_local_disk_size: 1\n"
+            text += self.disk_yaml("disk")
         return text
+
+    def disk_yaml(self, path: str) -> str:
+        return self._page.block("local_disk:", {"/var/cache/lmcache": path, "size: 500": "size: 1"})
 
     def peer_reads_yaml(self) -> str:
         """Returns the lines that turn on reads from peers."""

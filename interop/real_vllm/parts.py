@@ -9,7 +9,22 @@ from pathlib import Path
 
 import release
 from engine import INSIDE
-from real_vllm import gpu, hashing, install, kernels, model, mp_connections, mp_keys, peers, peers_example, routing, served, sharing
+from real_vllm import (
+    gpu,
+    hashing,
+    install,
+    kernels,
+    model,
+    mp_connections,
+    mp_keys,
+    peers,
+    peers_example,
+    restarts,
+    restarts_times,
+    routing,
+    served,
+    sharing,
+)
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
 from real_vllm.copies import CopiesTest
@@ -185,6 +200,9 @@ PARTS = (
          lambda job: NodesTest(job.launcher, job.seed).run()),
     Part("disks", "the plugin on engines that share a disk, and its clear of the files of earlier runs",
          lambda job: DisksTest(job.launcher, job.seed).run()),
+    Part("restarts", "a disk after each kind of restart: what comes back, and what must not. With PRODUCTION_STACK, a rollout behind the router",
+         lambda job: restarts.RestartsTest(job.launcher, job.router, job.seed).run(job.steps), prepare=install.unpack_previous_plugin,
+         steps=restarts.STEPS, with_router=True),
     Part("mp-restarts", "the plugin while MP servers restart, or drop an idle engine",
          lambda job: MPRestartsTest(job.launcher, job.seed).run(), applies_with=(mp_mode, on_cpu)),
     Part("mp-breaks", "the plugin while its MP server is frozen, killed, stopped or replaced, behind a Service or a proxy",
@@ -226,6 +244,9 @@ PARTS = (
     Part("gpu", "real streams and graphs, FP8, sleep and CUDA IPC, and the times beside the alternatives. On a CPU, it only tries its code",
          lambda job: gpu.GPUTest(job.launcher, job.seed).run(job.steps), applies_with=(in_process_mode, mp_mode), steps=gpu.STEPS,
          for_all_pairs=False),
+    Part("restart-times", "what an adoption takes and adds to the gaps between tokens, and the speed of stores. It needs an idle machine",
+         lambda job: restarts_times.RestartTimesTest(job.launcher, job.seed).run(job.steps), prepare=install.unpack_previous_plugin,
+         steps=restarts_times.STEPS, for_all_pairs=False, on_request=True),
     Part("hashing", "what 10 GB of files add to a start. It needs an idle machine",
          lambda job: hashing.run(job.launcher), for_all_pairs=False, on_request=True),
 )

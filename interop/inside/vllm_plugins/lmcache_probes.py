@@ -11,6 +11,8 @@
     handshakes      gets a line for each handshake that the engine begins
     steps           if it exists, gets a line for each step of one token: the scheduler's CPU time and round trips, and the waiting requests
     hold-adapters   while it exists, a rank waits before it reads an adapter, and meanwhile has the file reading-adapter
+    delay-adoption  while it exists, a rank does not begin to adopt chunks
+    hold-adoption   while it exists, a rank that has adopted a few chunks waits, and meanwhile has the file adopting
     release-early   while it exists, kvctrl-lmcache has a deliberate bug
     short-loans     while it exists, the pages that the engine lends to a reader return at once
 
@@ -32,7 +34,7 @@ import importlib
 import importlib.util
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -229,6 +231,27 @@ def split_blocks() -> None:
     CPUAttentionBackend.get_supported_kernel_block_sizes = staticmethod(lambda *_: [32])
 
 
+def allow_held_adoption() -> None:
+    from kvctrl_lmcache._restarts import _adoption
+
+    run = _adoption.Adoption.run
+
+    def run_or_wait(adoption: Any, directories: list[str]) -> Iterator[None]:
+        while Path("delay-adoption").exists():
+            time.sleep(0.05)
+            yield
+        if Path("hold-adoption").exists():
+            _adoption.BATCH_FILES = 2
+        for _ in run(adoption, directories):
+            yield
+            while adoption.chunks >= 4 and Path("hold-adoption").exists():
+                Path("adopting").touch()
+                time.sleep(0.05)
+                yield
+
+    _adoption.Adoption.run = run_or_wait  # type: ignore[method-assign,assignment]
+
+
 def register() -> None:
     # The tests that need the probes create one of these files.
     if Path("transfers").exists():
@@ -255,6 +278,7 @@ def register() -> None:
         allow_short_loans()
         watch_handshakes()
         allow_held_adapters()
+        allow_held_adoption()
         if not os.environ.get("TEST_WITHOUT_SWITCHES"):
             plugin_switches.install()
 
