@@ -26,7 +26,7 @@ func BenchmarkSubmit(b *testing.B) {
 				for i := range keys {
 					keys[i] = registry.Key(i)
 				}
-				stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "vllm-0"},
+				stream := registry.StreamRef{Instance: "vllm-0",
 					Location: "LocalCPUBackend"}
 				number := uint64(0)
 				for b.Loop() {

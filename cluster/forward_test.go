@@ -93,7 +93,7 @@ func TestSubmit_ExactlyOnceAcrossTransfers(t *testing.T) {
 	streams := make([]registry.StreamRef, len(c.nodes()))
 	acked := make([]int64, len(c.nodes()))
 	for i, n := range c.nodes() {
-		streams[i] = registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", i)},
+		streams[i] = registry.StreamRef{Instance: fmt.Sprintf("vllm-%d", i),
 			Location: "LocalCPUBackend"}
 		wg.Go(func() {
 			b := fsm.NewBatch(registry.SessionID{byte(i + 1)})

@@ -381,10 +381,10 @@ type simSink struct {
 
 func (s simSnapshots) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration,
 	confIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
-	return &simSink{store: s, simSnapshot: simSnapshot{meta: raft.SnapshotMeta{
+	return &simSink{store: s, meta: raft.SnapshotMeta{
 		Version: version, ID: fmt.Sprintf("%d-%d-%d", term, index, time.Now().UnixNano()),
 		Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,
-	}}}, nil
+	}}, nil
 }
 
 func (s simSnapshots) List() ([]*raft.SnapshotMeta, error) {

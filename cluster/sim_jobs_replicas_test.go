@@ -77,11 +77,9 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 		dataDir = testutil.MemoryDir(r.s.t)
 	}
 	coordinator, err := coordinator.New(coordinator.Options{
-		Coordinator: coordinator.Coordinator{
-			CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
-			Eviction: servers.Eviction{Interval: 5 * time.Second, Ratio: 0.2, Watermark: 1},
-		},
-		Node: p.Node, State: p.State, Directory: p.Directory, DataDir: dataDir, Logger: p.Logger,
+		CheckInterval: 10 * time.Second, TokenMemory: tokenMemory,
+		Eviction: servers.Eviction{Interval: 5 * time.Second, Ratio: 0.2, Watermark: 1},
+		Node:     p.Node, State: p.State, Directory: p.Directory, DataDir: dataDir, Logger: p.Logger,
 		Simulation: &coordinator.Simulation{Transport: toServers, DrainTimeout: time.Millisecond},
 	})
 	if err != nil {

@@ -214,8 +214,8 @@ func (s *mpServer) nextBatch() mpBatch {
 	if isAnnouncement {
 		backend = int(s.seq) - 1
 	}
-	r := mpBatch{Batch: directory.Batch{Holder: mpBackends[backend], Seq: s.seq, Type: directory.Store, Sent: s.clock(),
-		Families: []chunks.Family{mpFamily}}}
+	r := mpBatch{Holder: mpBackends[backend], Seq: s.seq, Type: directory.Store, Sent: s.clock(),
+		Families: []chunks.Family{mpFamily}}
 	r.Instance, r.Incarnation = s.id, s.incarnation
 	switch roll := s.rand.IntN(10); {
 	case roll == 0 || isAnnouncement:

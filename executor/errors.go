@@ -71,8 +71,7 @@ func ErrorOf(ev registry.Event) error { return convertError(lifecycle.ErrorOf(ev
 
 // convertError converts a *lifecycle.CommandError to this package's *CommandError, and returns other errors unchanged.
 func convertError(err error) error {
-	var failed *lifecycle.CommandError
-	if errors.As(err, &failed) {
+	if failed, ok := errors.AsType[*lifecycle.CommandError](err); ok {
 		return &CommandError{Event: failed.Event, Cause: Cause(fault.Code(&failed.Event))}
 	}
 	return err

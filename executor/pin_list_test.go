@@ -44,7 +44,7 @@ func (l pinLister) pins(t *testing.T, isUpgraded bool) ([]Pin, error) {
 		if rank == 1 && !isUpgraded {
 			protocol = pluginwire.OldestSupported - 1
 		}
-		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a", Worker: rank}, IP: "10.0.0.1",
+		reg.Register(registry.Registration{Instance: "a", Worker: rank, IP: "10.0.0.1",
 			Port: rank + 1, Plugin: true, PluginProtocol: protocol})
 	}
 	e, err := New(Options{Log: struct{ lifecycle.Log }{}, Registry: func() *registry.Registry { return reg }, Dialer: l,

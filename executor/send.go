@@ -50,7 +50,7 @@ func (op *operation) send(ctx context.Context, t task) workerResult {
 	request := payloadOf(t.msg, cmp.Or(t.prompt, op.prompt), fenceOf(t.source, e.term.Load()))
 	reply, err := op.ask(ctx, t.worker, request)
 	e.stats.responseTimes.Observe(e.opts.Now().Sub(began).Seconds())
-	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.source.Stores}
+	a := workerResult{WorkerRef: t.worker.WorkerRef, stores: t.source.Stores}
 	if err == nil {
 		a.parseReply(t.msg, reply)
 		if a.cause != "" {

@@ -114,7 +114,7 @@ func TestDo_RecordsEachWorkersResult(t *testing.T) {
 			Method: "cachegen", Tokens: promptOf(4), Deadline: 100 * time.Millisecond}
 		ev := f.wantFailure(c, registry.EventPartial, CausePartial, "")
 		result := func(rank int64, state registry.EventState, tokens int64, text string) registry.WorkerOutcome {
-			return registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: "i", Worker: rank}, State: state,
+			return registry.WorkerOutcome{Instance: "i", Worker: rank, State: state,
 				NumTokens: tokens, Error: text}
 		}
 		want := []registry.WorkerOutcome{

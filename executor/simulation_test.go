@@ -535,10 +535,9 @@ func (s *simulation) newCommand(r *rand.Rand, source *engine, prompt []int64) *s
 // addCommand records a command whose kind has yet to be set.
 func (s *simulation) addCommand(source *engine, prompt []int64) *simCommand {
 	prompt[tagIndex] = int64(len(s.commands))
-	c := &simCommand{submitted: time.Now(), Command: Command{
+	c := &simCommand{submitted: time.Now(),
 		EventID: fmt.Sprintf("#%03d", len(s.commands)), Source: cpuOf(source.name),
-		Tokens: new(lmcache.TokensOf(prompt...)),
-	}}
+		Tokens: new(lmcache.TokensOf(prompt...))}
 	c.keys = s.keys(*c.Tokens)
 	s.commands = append(s.commands, c)
 	return c

@@ -58,9 +58,8 @@ func (m *move) skipTransfer() registry.EventFinish {
 
 // listedResult returns the result that the index predicts for a rank that gets no message.
 func (m *move) listedResult(t rankTransfer) workerResult {
-	return workerResult{WorkerOutcome: registry.WorkerOutcome{
-		WorkerRef: t.worker.WorkerRef, NumTokens: m.listedTokens(t), Error: timeouts.NoRequest,
-	}}
+	return workerResult{
+		WorkerRef: t.worker.WorkerRef, NumTokens: m.listedTokens(t), Error: timeouts.NoRequest}
 }
 
 // failNotArrived fails a move whose destination has not reported the chunks. The source reports success even then.

@@ -244,7 +244,7 @@ func TestBatch_RejectsOversizedRecords(t *testing.T) {
 func TestBatch_FillsUpToMaxEntry(t *testing.T) {
 	b := NewBatch(sampleSession)
 	for i := int64(0); ; i++ {
-		s := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: strings.Repeat("i", int(i%7)), Worker: i},
+		s := registry.StreamRef{Instance: strings.Repeat("i", int(i%7)), Worker: i,
 			Location: "l"}
 		if b.Ops(registry.Ops{Stream: s, Keys: randomKeys(1, int(i%50)), At: sampleAt + registry.Micros(i)}) < 0 {
 			break
@@ -285,7 +285,7 @@ func TestBatch_KeyCapacity(t *testing.T) {
 	const long = math.MinInt64
 	keys := randomKeys(1, MaxEntry/keyWidth)
 	evict := registry.Bitmap{1}
-	stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Worker: long}}
+	stream := registry.StreamRef{Worker: long}
 	for releasedCapacity, add := range map[int]func(*Batch, []registry.Key) int{
 		64_504: func(b *Batch, keys []registry.Key) int {
 			return b.Ops(registry.Ops{Stream: stream, Keys: keys, Evict: evict, Numbered: true, First: long, At: long})

@@ -128,8 +128,8 @@ func BenchmarkFSM_Apply10k(b *testing.B) {
 			f := New(Options{})
 			s := steadyLoad{batch: NewBatch(sampleSession), number: 1}
 			for w := range int64(8) {
-				s.batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance,
-					Worker: w}, At: sampleAt})
+				s.batch.Register(registry.Registration{Instance: workerA.Instance,
+					Worker: w, At: sampleAt})
 			}
 			f.Apply(command(1, s.batch.Encode(1, sampleAt)))
 			for range tt.keys / 10_000 {
@@ -169,7 +169,7 @@ func newMillionKeyFSM(b *testing.B) *FSM {
 	batch := NewBatch(sampleSession)
 	pool := randomKeys(3, 1_000_000)
 	for w := range int64(8) {
-		batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance, Worker: w},
+		batch.Register(registry.Registration{Instance: workerA.Instance, Worker: w,
 			At: sampleAt})
 	}
 	for i := range 50 {

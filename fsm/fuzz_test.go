@@ -129,8 +129,7 @@ func checkRestore(t *testing.T, b []byte) {
 		persist(t, fsm)
 		return
 	}
-	var se *SnapshotError
-	if !errors.As(err, &se) {
+	if _, ok := errors.AsType[*SnapshotError](err); !ok {
 		t.Fatalf("got error %T (%v), want a *SnapshotError", err, err)
 	}
 	if bytes.Contains([]byte(err.Error()), []byte("bug:")) {

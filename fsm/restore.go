@@ -101,7 +101,7 @@ type snapshotReader struct {
 
 // newSnapshotReader returns a reader that loads a new state with opts. If opts is nil, the reader only validates.
 func newSnapshotReader(opts *Options) *snapshotReader {
-	r := &snapshotReader{opts: opts, Contents: Contents{Planes: map[uint8]int64{}}}
+	r := &snapshotReader{opts: opts, Planes: map[uint8]int64{}}
 	if opts != nil {
 		for _, p := range opts.Planes {
 			r.planes = append(r.planes, p.Loader())

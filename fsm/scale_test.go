@@ -36,7 +36,7 @@ type fleet struct {
 }
 
 func fleetStream(w int) registry.StreamRef {
-	return registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", w), Worker: 0},
+	return registry.StreamRef{Instance: fmt.Sprintf("vllm-%d", w), Worker: 0,
 		Location: "LocalCPUBackend"}
 }
 

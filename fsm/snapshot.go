@@ -59,7 +59,7 @@ type capturedPlane struct {
 // capture returns a point-in-time view of the registry and the planes. The caller must hold f.mu.
 func (f *FSM) capture() *snapshot {
 	reg := f.Registry()
-	s := &snapshot{Contents: Contents{Level: reg.Level(), Index: f.index, Term: f.term}, reg: reg.Snapshot()}
+	s := &snapshot{Level: reg.Level(), Index: f.index, Term: f.term, reg: reg.Snapshot()}
 	for _, p := range f.opts.Planes {
 		if state := p.Capture(); state != nil {
 			s.planes = append(s.planes, capturedPlane{p.Number(), state})

@@ -527,7 +527,7 @@ func unreliableIndexCases() []diagnosisCase {
 		{
 			name: "syncing: requested",
 			setUp: func(r *rig, keys []lmcache.Key) {
-				r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
+				r.state.Registry().Register(registry.Registration{Instance: "a",
 					IP: "1.2.3.4", Port: 1, At: registeredAt, ByHeartbeat: true})
 			},
 			wantReasons: []string{"syncing", "not_stored"},
@@ -572,7 +572,7 @@ func unreliableIndexCases() []diagnosisCase {
 			setUp: func(r *rig, keys []lmcache.Key) {
 				r.register("a", 0)
 				for i := range int64(6) { // Two engines on different ports take turns, once a second.
-					r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
+					r.state.Registry().Register(registry.Registration{Instance: "a",
 						IP: "1.2.3.4", Port: i % 2, At: registeredAt + registry.Micros(i)*1_000_000, ByHeartbeat: true})
 				}
 			},

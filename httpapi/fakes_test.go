@@ -18,7 +18,6 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/fsm/statecheck"
 	"github.com/kvctrl/kvctrl/httpapi/query"
-	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/ingest"
 	"github.com/kvctrl/kvctrl/ingest/reports"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
@@ -199,7 +198,7 @@ func newRig(t testing.TB, change ...func(*Options)) *rig {
 	r := &rig{t: t, node: &fakeNode{}, state: newState(), exec: &fakeExecutor{}, in: &fakeIngest{}}
 	collector := reports.New(reports.Options{Registry: r.state.Registry, IsCurrent: func() bool { return true }})
 	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Reports: collector, Version: "test",
-		Options: rest.Options{Addr: "127.0.0.1:0"}, Finder: finder(t, "builtin@0")}
+		Addr: "127.0.0.1:0", Finder: finder(t, "builtin@0")}
 	if _, isFuzzer := t.(*testing.F); testing.Verbose() && !isFuzzer { // A fuzz target must not log to its F.
 		o.Logger = hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug})
 	}
@@ -271,7 +270,7 @@ const registeredAt = 1_700_000_000_250_000
 func (r *rig) register(instance string, worker int64) {
 	url := "127.0.0.1:7000"
 	r.state.Registry().Register(registry.Registration{
-		WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker}, IP: "127.0.0.1", Port: 8000 + worker,
+		Instance: instance, Worker: worker, IP: "127.0.0.1", Port: 8000 + worker,
 		PeerInitURL: &url, At: registeredAt,
 	})
 }

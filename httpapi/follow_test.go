@@ -83,7 +83,7 @@ func (f *commandFleet) addEngine(instance string, delay time.Duration) {
 	port := int64(len(f.delays) + 1)
 	f.setDelay(fmt.Sprint("127.0.0.1:", port), delay)
 	f.log.Registry().Register(registry.Registration{
-		WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: port, At: 1,
+		Instance: instance, IP: "127.0.0.1", Port: port, At: 1,
 	})
 }
 

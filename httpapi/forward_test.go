@@ -41,7 +41,7 @@ func wantFromFollower(t *testing.T, w *httptest.ResponseRecorder) {
 func TestForward_ReturnsLeadersResponse(t *testing.T) {
 	partial := registry.Event{ID: "e1", Kind: registry.CommandClear, State: registry.EventPartial,
 		Detail: "1 of 2 workers succeeded",
-		Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a", Worker: 1},
+		Workers: []registry.WorkerOutcome{{Instance: "a", Worker: 1,
 			State: registry.EventFailed, Error: "answered: \"nö\""}}}
 	for _, tt := range []struct {
 		name, target, body string

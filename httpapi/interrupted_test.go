@@ -156,7 +156,7 @@ func (c *raftCluster) waitReady(t *testing.T) (leader, follower *raftReplica) {
 		}
 	}
 	b := fsm.NewBatch(registry.SessionID{1})
-	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "i"}, IP: "127.0.0.1", Port: 1, At: 1})
+	b.Register(registry.Registration{Instance: "i", IP: "127.0.0.1", Port: 1, At: 1})
 	if _, err := leader.node.Propose(t.Context(), b.Encode(1, 1)); err != nil {
 		t.Fatal(err)
 	}

@@ -241,7 +241,7 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 			}
 			continue
 		}
-		reach := routers.PrefixMatch{Holder: routers.Holder{Server: hit.Instance}, CPU: hit.InMemory, Disk: hit.Tokens}
+		reach := routers.PrefixMatch{Server: hit.Instance, CPU: hit.InMemory, Disk: hit.Tokens}
 		if hit.Location != registry.CPULocation && hit.Location != diskLocation {
 			reach.Shared = reach.Disk - reach.CPU
 		}

@@ -90,7 +90,7 @@ func TestLookups_AvoidEnginesThatCannotServe(t *testing.T) {
 			}
 			for rank := range int64(2) {
 				r.state.Registry().Register(registry.Registration{
-					WorkerRef: registry.WorkerRef{Instance: "a", Worker: rank}, Plugin: tt.plugin,
+					Instance: "a", Worker: rank, Plugin: tt.plugin,
 				})
 				r.admit("a", rank, location, keys...)
 			}

@@ -231,7 +231,7 @@ func testStateMetrics(t *testing.T) {
 	r.register("b", 0)
 	r.admit("a", 0, "L", 1, 2, 3)
 	const at = 1_700_000_001_000_000
-	stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "b"}, Location: "L"}
+	stream := registry.StreamRef{Instance: "b", Location: "L"}
 	start := func(id string) {
 		r.state.Registry().SyncStart(registry.SyncStart{Stream: stream, SyncID: id, At: at})
 	}

@@ -31,7 +31,7 @@ func TestMiss_FleetSummaryIsCached(t *testing.T) {
 		wantEqual(t, "instance's miss code "+when, r.miss(prompt, "a"), wantInstance)
 	}
 	check("before the sync", "not_stored", "not_stored")
-	stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"}, Location: "LocalCPUBackend"}
+	stream := registry.StreamRef{Instance: "a", Location: "LocalCPUBackend"}
 	r.state.Registry().SyncStart(registry.SyncStart{Stream: stream, SyncID: "s", BatchCount: 1, At: registeredAt})
 	check("at the start of the sync", "not_stored", "syncing")
 	now = now.Add(time.Second - time.Nanosecond)

@@ -74,7 +74,7 @@ func TestOpenAPI_DurationPatternsMatchTheServersLimits(t *testing.T) {
 	}
 	for _, name := range []string{"timeout", "max_staleness"} {
 		pattern := regexp.MustCompile(patterns[name])
-		for _, value := range strings.Fields("1ms 250ms 600000ms 0.05 0.5s 1.5s 2 100s 599.999s 600 601s 1m30s 5m " +
+		for value := range strings.FieldsSeq("1ms 250ms 600000ms 0.05 0.5s 1.5s 2 100s 599.999s 600 601s 1m30s 5m " +
 			"5m0s 10m 11m 3600s 86400 86401 1h 24h 25h -1s 5x soon") {
 			status := r.get("/instances?" + name + "=" + value).Code
 			if got, want := pattern.MatchString(value), status != http.StatusUnprocessableEntity; got != want {

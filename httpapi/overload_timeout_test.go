@@ -52,7 +52,7 @@ func stream(r *rig, path, body string, interval, duration time.Duration) (wait f
 func (f *commandFleet) addPluginEngine(instance string, delay time.Duration) {
 	f.setDelay("127.0.0.1:1", delay)
 	f.log.Registry().Register(registry.Registration{
-		WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: 1, PeerInitURL: new("127.0.0.1:2"),
+		Instance: instance, IP: "127.0.0.1", Port: 1, PeerInitURL: new("127.0.0.1:2"),
 		At: 1, Plugin: true, ReleasesPins: true, SeparatesScopes: true, PluginProtocol: pluginwire.Current,
 	})
 }

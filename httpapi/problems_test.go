@@ -203,7 +203,7 @@ func TestProblems_OfExpiredEngines(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.Now = func() time.Time { return time.UnixMicro(int64(now)) } })
 	reg := r.state.Registry()
 	register := func(instance string, at registry.Micros) {
-		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: instance, At: at})
+		reg.Register(registry.Registration{Instance: instance, IP: instance, At: at})
 	}
 	check := func(when, want string) {
 		t.Helper()

@@ -76,7 +76,7 @@ func (s *Server) threads(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	total := 0
-	for _, block := range strings.Split(strings.TrimSpace(all.String()), "\n\n") {
+	for block := range strings.SplitSeq(strings.TrimSpace(all.String()), "\n\n") {
 		head, stack, _ := strings.Cut(block, "\n")
 		if byID && !strings.HasPrefix(head, "goroutine "+strconv.FormatInt(id, 10)+" ") {
 			continue

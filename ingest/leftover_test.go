@@ -96,10 +96,9 @@ func TestLiveness_LeftoverRanks(t *testing.T) {
 				m.applyTo(reg)
 			}
 
-			o := livenessReporter{LivenessOptions: LivenessOptions{
+			o := livenessReporter{
 				Log: log, State: log, Logger: hclog.NewNullLogger(),
-				TakeLastSeen: func(context.Context) []registry.LastSeen { return nil },
-			}}
+				TakeLastSeen: func(context.Context) []registry.LastSeen { return nil }}
 			for range 2 { // The first report marks the suspects.
 				if err := o.commitReport(t.Context(), tt.now*sec, tt.elected*sec); err != nil {
 					t.Fatal(err)

@@ -236,9 +236,8 @@ func TestLivenessTask_ExpiresOperationsInIdleFleet(t *testing.T) {
 		testutil.Must(t, err)
 	}
 	entries := log.Len()
-	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: log, State: log, PutBack: server.PutBackLastSeen, TakeLastSeen: server.TakeLastSeen,
-	}}
+	o := livenessReporter{
+		Log: log, State: log, PutBack: server.PutBackLastSeen, TakeLastSeen: server.TakeLastSeen}
 	for now := day; now <= 2*day+3600*sec; now += 20 * sec {
 		testutil.Must(t, o.commitReport(t.Context(), now, day))
 		if _, known := log.Registry().Event("e"); known != (now < 2*day+60*sec) {
@@ -261,7 +260,7 @@ func TestLivenessTask_ExpiresOperationsAmongNoops(t *testing.T) {
 	}
 	commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: "e", Kind: registry.CommandClear, Term: 1, At: day}))
 	commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: "e", State: registry.EventDone, Term: 1, At: day}))
-	o := livenessReporter{LivenessOptions: LivenessOptions{Log: log, State: log, TakeLastSeen: server.TakeLastSeen}}
+	o := livenessReporter{Log: log, State: log, TakeLastSeen: server.TakeLastSeen}
 	for now := day; now <= 2*day+60*sec; now += 20 * sec {
 		commit(fsm.EncodeTermBegin(registry.TermBegin{Term: 1, At: now}))
 		testutil.Must(t, o.commitReport(t.Context(), now, day))
@@ -276,9 +275,8 @@ func TestLivenessTask_ExpiresOperationsAmongNoops(t *testing.T) {
 func TestLivenessTask_KeepsContactsOnFailure(t *testing.T) {
 	log, server := newLivenessFixture(t)
 	log.SetFault(memlog.Refuse(cluster.ErrNoLeader))
-	o := livenessReporter{LivenessOptions: LivenessOptions{
-		Log: log, State: log, PutBack: server.PutBackLastSeen, Now: time.Now, TakeLastSeen: server.TakeLastSeen,
-	}}
+	o := livenessReporter{
+		Log: log, State: log, PutBack: server.PutBackLastSeen, Now: time.Now, TakeLastSeen: server.TakeLastSeen}
 	server.recordContact(workerRef("i"), 7, true)
 	if err := o.commitReport(context.Background(), 1, 0); !errors.Is(err, cluster.ErrNoLeader) {
 		t.Fatalf("commitReport() = %v, want ErrNoLeader", err)

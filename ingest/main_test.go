@@ -276,10 +276,9 @@ func (c *fakeClock) advance(by time.Duration) { c.elapsed.Add(int64(by)) }
 // reportLiveness commits a liveness report at the clock's time.
 func (ts *testServer) reportLiveness(t testing.TB, clock *fakeClock) {
 	t.Helper()
-	o := livenessReporter{LivenessOptions: LivenessOptions{
+	o := livenessReporter{
 		Log: ts.server.opts.Submitter.(cluster.Log), State: ts.log, TakeLastSeen: ts.server.TakeLastSeen,
-		PutBack: ts.server.PutBackLastSeen,
-	}}
+		PutBack: ts.server.PutBackLastSeen}
 	now := micros(clock.now())
 	if err := o.commitReport(t.Context(), now, now); err != nil {
 		t.Fatal(err)

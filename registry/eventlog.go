@@ -55,7 +55,7 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 		return EventCreateResult{Rejected: fmt.Sprintf("%d commands are open, which is the limit: try again later",
 			l.openCount())}
 	}
-	e := &EventEntry{Number: r.nextNumber(), Event: Event{
+	e := &EventEntry{Number: r.nextNumber(),
 		ID:          c.ID,
 		Kind:        c.Kind,
 		State:       EventPending,
@@ -65,8 +65,7 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 		Tokens:      c.Tokens,
 		Term:        c.Term,
 		Created:     c.At,
-		Options:     c.Options,
-	}}
+		Options:     c.Options}
 	l.add(e)
 	return EventCreateResult{Event: e.clone()}
 }

@@ -29,7 +29,7 @@ func TestWorkers_IPv6Brackets(t *testing.T) {
 		"[::1]": "[::1]:81", "::1": "[::1]:81", "10.0.0.1": "10.0.0.1:81", "engine-1": "engine-1:81",
 	} {
 		r := New(Options{})
-		r.Register(Registration{WorkerRef: WorkerRef{Instance: "i"}, IP: ip, Port: 81})
+		r.Register(Registration{Instance: "i", IP: ip, Port: 81})
 		if got := r.Workers("i")[0].Address(); got != want {
 			t.Errorf("%s: Address() = %s, want %s", ip, got, want)
 		}

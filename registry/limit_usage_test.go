@@ -7,7 +7,7 @@ import "testing"
 func TestLimitUsage_IsHighBeforeAWorkerIsRejected(t *testing.T) {
 	r := New(Options{MaxWorkers: 10, MaxRanks: 5})
 	for rank := range int64(4) {
-		r.Register(Registration{WorkerRef: WorkerRef{Instance: "a", Worker: rank}, IP: "10.0.0.1", Port: rank, At: 1})
+		r.Register(Registration{Instance: "a", Worker: rank, IP: "10.0.0.1", Port: rank, At: 1})
 	}
 	want := map[string]int64{"workers": 4, "workers_per_engine": 4}
 	for _, usage := range r.LimitUsage() {

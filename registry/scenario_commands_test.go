@@ -165,7 +165,7 @@ var commands = map[string]func(*interpreter, *arguments) string{
 		}
 		if _, ok := args.named["confirm"]; ok {
 			f.Confirm = &Confirmation{Key: Key(args.number("confirm", 0))}
-			for _, rank := range strings.Split(args.named["ranks"], ",") {
+			for rank := range strings.SplitSeq(args.named["ranks"], ",") {
 				f.Confirm.Ranks = append(f.Confirm.Ranks, args.parseInt(rank))
 			}
 		}

@@ -122,7 +122,7 @@ type arguments struct {
 func (in *interpreter) run(t *testing.T, line string) string {
 	t.Helper()
 	args := &arguments{t: t, line: line, named: make(map[string]string)}
-	for _, f := range strings.Fields(line) {
+	for f := range strings.FieldsSeq(line) {
 		if name, value, ok := strings.Cut(f, "="); ok {
 			args.named[name] = value
 		} else {
@@ -197,7 +197,7 @@ func (args *arguments) workers(name string) (out []WorkerRef) {
 	if args.named[name] == "" {
 		return nil
 	}
-	for _, s := range strings.Split(args.named[name], ",") {
+	for s := range strings.SplitSeq(args.named[name], ",") {
 		out = append(out, args.worker(s))
 	}
 	return out

@@ -56,8 +56,8 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 	r.syncs.Started++
 	w.syncsStarted++
 	st.Sync = &fullSync{
-		Shadow:    r.idx.NewHolder(st),
-		SyncState: SyncState{ID: s.SyncID, Started: s.At, TotalKeys: s.TotalKeys, BatchCount: s.BatchCount},
+		Shadow: r.idx.NewHolder(st),
+		ID:     s.SyncID, Started: s.At, TotalKeys: s.TotalKeys, BatchCount: s.BatchCount,
 	}
 	r.idx.Hide(st.Sync.Shadow)
 	r.markStoring(st, s.TotalKeys > 0)

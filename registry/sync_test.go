@@ -78,7 +78,7 @@ func TestSyncCounts(t *testing.T) {
 // TestFullSync_TracksMissingBatches tests that a sync records received batches in a sparse bitmap, ignores IDs that are
 // out of range or repeated, and lists the lowest missing ones.
 func TestFullSync_TracksMissingBatches(t *testing.T) {
-	announced := func(n int64) *fullSync { return &fullSync{SyncState: SyncState{BatchCount: n}} }
+	announced := func(n int64) *fullSync { return &fullSync{BatchCount: n} }
 	large := announced(MaxSyncBatches)
 	for _, id := range []int64{-1, MaxSyncBatches, 1 << 62, -1 << 63} {
 		large.markReceived(id)

@@ -168,7 +168,7 @@ func (n *node) RoundTrip(req *http.Request) (*http.Response, error) {
 func (n *node) writeIndex(req *http.Request, respond func(...any)) {
 	target := n.target
 	target.Adapter = req.URL.Query().Get("adapter")
-	keys := diskscan.Group{Family: diskscan.Family{Model: "m", Rank: fileRank}}
+	keys := diskscan.Group{Model: "m", Rank: fileRank}
 	keys.Current, keys.Reported, keys.Own = true, true, true
 	for i := range filesPerDisk {
 		keys.Hashes = append(keys.Hashes, diskscan.Hash{0, byte(i)})

@@ -219,8 +219,8 @@ func (a *Agent) startDisks(ctx context.Context, s *server, r registration, paths
 			continue
 		}
 		d := &disk{
-			diskKey: diskKey{address: r.address(), adapter: adapter, basePath: dirs[0]},
-			server:  r, credentials: s.credentials, done: make(chan struct{}),
+			address: r.address(), adapter: adapter, basePath: dirs[0],
+			server: r, credentials: s.credentials, done: make(chan struct{}),
 		}
 		a.scans.Go(func() { a.watchDisk(ctx, d) })
 	}

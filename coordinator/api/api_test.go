@@ -17,7 +17,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
@@ -117,7 +116,7 @@ func TestInstances_ListIsCachedUntilFleetChanges(t *testing.T) {
 			RegistrationID: uint64(i + 1)}, 4)
 	}
 	s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
-		Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
+		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -211,7 +210,7 @@ func TestChunkSize_RejectionLogNamesServer(t *testing.T) {
 			`{"detail":"Coordinator is already bound to chunk size 256; use a separate coordinator for a fleet `+
 				`requiring chunk size 64","code":"conflict"}`)
 		logLines := 0
-		for _, line := range strings.Split(r.log.String(), "\n") {
+		for line := range strings.SplitSeq(r.log.String(), "\n") {
 			if strings.Contains(line, "rejected an MP server") {
 				logLines++
 				if !strings.Contains(line, "192.0.2.1") || !strings.Contains(line, "mp-7") ||
@@ -337,7 +336,7 @@ func TestOpenAPI_DocumentsEveryRouteAndResponse(t *testing.T) {
 func TestServe_ServesHealthButNoStateBeforeNodeStarts(t *testing.T) {
 	state := fsm.New(fsm.Options{})
 	s, err := New(Options{Node: cluster.New(), State: state, Directory: &directory.Directory{},
-		Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
+		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -371,7 +370,7 @@ func TestServe_ServesHealthButNoStateBeforeNodeStarts(t *testing.T) {
 }
 
 func TestOptions_ReportsAllValidationErrorsAtOnce(t *testing.T) {
-	_, err := New(Options{ChunkSize: -1, Options: rest.Options{Addr: "x"}})
+	_, err := New(Options{ChunkSize: -1, Addr: "x"})
 	if err == nil || strings.Count(err.Error(), "\n") != 5 {
 		t.Errorf("got error %v, want 6 validation errors", err)
 	}

@@ -16,7 +16,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/testutil"
 )
 
@@ -65,7 +64,7 @@ func BenchmarkDirectory(b *testing.B) {
 			store(i, hashes)
 		}
 		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
-			Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
+			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 		if err != nil {
 			b.Fatal(err)
 		}

@@ -12,7 +12,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
@@ -49,12 +48,12 @@ func TestMatch_AttributesEngineGPUCacheToItsServer(t *testing.T) {
 	s, err := New(Options{
 		Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}),
 		Directory: dir, Outbox: outbox.New(outbox.Options{}),
-		Options: rest.Options{Addr: "127.0.0.1:0"},
+		Addr: "127.0.0.1:0",
 		Engines: fixedEngines{
-			{Holder: routers.Holder{Server: "a", Pod: "1"}, GPU: 2, CPU: 8},
-			{Holder: routers.Holder{Server: "a", Pod: "2"}, GPU: 6},
-			{Holder: routers.Holder{Server: "b", Pod: "3"}, GPU: 4},
-			{Holder: routers.Holder{Server: "gone", Pod: "4"}, GPU: 9}, {Holder: routers.Holder{Pod: "5"}, GPU: 9},
+			{Server: "a", Pod: "1", GPU: 2, CPU: 8},
+			{Server: "a", Pod: "2", GPU: 6},
+			{Server: "b", Pod: "3", GPU: 4},
+			{Server: "gone", Pod: "4", GPU: 9}, {Pod: "5", GPU: 9},
 		},
 	})
 	if err != nil {

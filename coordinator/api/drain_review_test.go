@@ -99,7 +99,7 @@ func TestDrain_CanStopDoesNotRelyOnAnOldScan(t *testing.T) {
 		}
 		replica := m.all[0]
 		replica.dir.Apply(&directory.Batch{
-			Holder: chunks.Holder{Instance: "large", Tier: chunks.L1, Backend: "dram"}, Seq: 1, Type: directory.Store,
+			Instance: "large", Tier: chunks.L1, Backend: "dram", Seq: 1, Type: directory.Store,
 			Families: []chunks.Family{{Model: "other", Ranks: chunks.KVRank(1, 0), Width: 8}},
 			Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}},
 		})

@@ -48,7 +48,7 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 	var gpus fixedEngines
 	for i := range size {
 		ids = append(ids, fmt.Sprintf("mp-%05d", i))
-		gpus = append(gpus, routers.PrefixMatch{Holder: routers.Holder{Server: ids[i], Pod: "pod-" + ids[i]}, GPU: 4})
+		gpus = append(gpus, routers.PrefixMatch{Server: ids[i], Pod: "pod-" + ids[i], GPU: 4})
 	}
 	withQuery := func(o *Options) {
 		f, err := feed.New(feed.Options{Directory: o.Directory})
@@ -63,7 +63,7 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 		report := func(id string, kind directory.EventType, tier chunks.Tier, hashes []byte) {
 			seq[id]++
 			result := r.dir.Apply(&directory.Batch{
-				Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "b"}, Seq: seq[id], Type: kind,
+				Instance: id, Incarnation: 1, Tier: tier, Backend: "b", Seq: seq[id], Type: kind,
 				Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 32}},
 				Runs:     []chunks.Run{{Ranks: 1, Size: 1, Times: 1, Hashes: hashes}},
 			})

@@ -14,7 +14,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
 // usedBytes is how much of a server's data was used within the window, and how much of that only it holds.
@@ -50,7 +49,7 @@ type chunkEvent struct {
 func (f footprintFleet) report(t *testing.T, e chunkEvent) {
 	t.Helper()
 	var entries []string
-	for _, hash := range strings.Fields(e.hashes) {
+	for hash := range strings.FieldsSeq(e.hashes) {
 		for rank := range 2 {
 			entries = append(entries,
 				fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064s","model_name":"m","kv_rank":%d},"size_bytes":50}`,
@@ -167,7 +166,7 @@ func TestFootprint_IsCachedUntilFleetChangesOrTTLExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := &directory.Directory{}
 		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
-			Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0"}})
+			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -184,7 +183,7 @@ func TestFootprint_IsCachedUntilFleetChangesOrTTLExpires(t *testing.T) {
 		seq := map[string]int64{}
 		store := func(id string, hashes []byte) {
 			seq[id]++
-			dir.Apply(&directory.Batch{Holder: chunks.Holder{Instance: id, Tier: chunks.L1, Backend: "dram"},
+			dir.Apply(&directory.Batch{Instance: id, Tier: chunks.L1, Backend: "dram",
 				Seq: seq[id], Type: directory.Store,
 				Families: families, Runs: []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}}})
 		}

@@ -10,7 +10,7 @@ import (
 
 func TestCheckPeers(t *testing.T) {
 	peer := func(ip, url string, ports p2p.Ports) probedPeer {
-		return probedPeer{directory.Server{Registration: directory.Registration{ID: ip, IP: ip, P2PURL: url}}, ports}
+		return probedPeer{directory.Server{ID: ip, IP: ip, P2PURL: url}, ports}
 	}
 	withPorts := func(ports p2p.Ports) probedPeer { return peer("10.0.0.1", "10.0.0.1:8500", ports) }
 	healthy := peer("10.0.0.2", "10.0.0.2:8500", p2p.Ports{Transport: p2p.GRPC, Lookup: p2p.PortOpen})

@@ -18,7 +18,6 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/query"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/routers"
 )
 
@@ -41,7 +40,7 @@ func startTwins(t *testing.T, maxBody int64) (quick, plain *Server) {
 	}
 	start := func(listen func(s *Server) error) *Server {
 		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
-			Outbox: outbox.New(outbox.Options{}), Options: rest.Options{Addr: "127.0.0.1:0", MaxBody: maxBody},
+			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0", MaxBody: maxBody,
 			Query: query.New([]routers.Finder{finder}, nil)})
 		if err == nil {
 			err = listen(s)

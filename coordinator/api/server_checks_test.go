@@ -180,8 +180,8 @@ func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 			want:   "random_instance_id",
 		},
 	} {
-		check := serverCheck{reportsEvents: true, hashAlgorithm: "blake3"}
-		check.ID = "mp-1"
+		check := serverCheck{reportsEvents: true, hashAlgorithm: "blake3",
+			ID: "mp-1"}
 		tt.change(&check)
 		findings := check.findings()
 		if got := findingCodes(findings); got != tt.want {
@@ -198,7 +198,7 @@ func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 
 func TestCheckP2P_NamesOnlyServersThatCannotExchangeChunks(t *testing.T) {
 	server := func(id, p2pURL string) directory.Server {
-		return directory.Server{Registration: directory.Registration{ID: id, P2PURL: p2pURL}}
+		return directory.Server{ID: id, P2PURL: p2pURL}
 	}
 	a, b, withP2P := server("a", ""), server("b", ""), server("c", "c:8500")
 	for _, tt := range []struct {
@@ -228,7 +228,7 @@ func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 			return replica.RoutingReport{
 				Summary:  replica.Routing{KVEvents: &replica.KVEventsSummary{}},
 				Engines:  []replica.VLLMEngine{{Pod: "engine:8000"}},
-				Findings: []problem.Finding{{Problem: problem.Problem{Reason: problem.Reason{Code: "no_router"}}}},
+				Findings: []problem.Finding{{Code: "no_router"}},
 			}
 		}
 	}

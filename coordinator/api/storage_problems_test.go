@@ -104,10 +104,8 @@ func TestStorage_SaysWhenALimitReliesOnEqualPaths(t *testing.T) {
 					sequence(8), singleRank)
 				update.Changes = append(update.Changes, topology.Change{
 					Action: topology.Attach,
-					Attachment: topology.Attachment{
-						Adapter: topology.Adapter{Server: id, Type: "fs", Shared: true},
-						Backend: "fs", Location: "/cache", Confirmed: tt.confirmed,
-					},
+					Server: id, Type: "fs", Shared: true,
+					Backend: "fs", Location: "/cache", Confirmed: tt.confirmed,
 				})
 			}
 			update.Revision = r.api.opts.Directory.Layout().Revision()

@@ -38,10 +38,10 @@ func TestUsable_MatchesReferenceUnderRandomWrites(t *testing.T) {
 		for _, salt := range []string{"", "t"} {
 			for _, world := range append(testPromptWorldSizes, 0) {
 				prompt := Prompt{
-					Namespace: Namespace{Model: "m", Salt: salt},
-					World:     world,
-					Width:     testPromptWidth,
-					Hashes:    []byte(testPromptHashes),
+					Model: "m", Salt: salt,
+					World:  world,
+					Width:  testPromptWidth,
+					Hashes: []byte(testPromptHashes),
 				}
 				want := reference.usable(salt, world)
 				if got := table.Usable(prompt, nil); !slices.Equal(got, want) {

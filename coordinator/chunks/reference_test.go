@@ -237,10 +237,8 @@ func (t *referenceTable) visible(placements placementSet, f Filter) (result []Pl
 func (t *referenceTable) entry(key referenceKey, rank int, f Filter) Entry {
 	chunk := t.chunks[key]
 	return Entry{
-		Key: Key{
-			Hash: []byte(key.hash), Model: key.Model, Salt: key.Salt,
-			Rank: JoinRank(key.Ranks, rank), Group: key.Group, Tags: key.Tags,
-		},
+		Hash: []byte(key.hash), Model: key.Model, Salt: key.Salt,
+		Rank: JoinRank(key.Ranks, rank), Group: key.Group, Tags: key.Tags,
 		Placements: t.visible(chunk.ranks[rank], f),
 		Accesses:   chunk.accesses,
 	}

@@ -58,7 +58,7 @@ func serverAt(t testing.TB, id, addr string) directory.Server {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return directory.Server{Registration: directory.Registration{ID: id, IP: host, HTTPPort: n}}
+	return directory.Server{ID: id, IP: host, HTTPPort: n}
 }
 
 func (m *httpMock) requests() []string {
@@ -207,7 +207,7 @@ func TestClient_ClosesIdleConnectionsBeforeTheServerDoes(t *testing.T) {
 			}()
 			return here, nil
 		}
-		_, err := c.Adapters(t.Context(), directory.Server{Registration: directory.Registration{IP: "mp", HTTPPort: 1}})
+		_, err := c.Adapters(t.Context(), directory.Server{IP: "mp", HTTPPort: 1})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -248,7 +248,7 @@ func TestClient_UsesRegisteredIPOnlyAsHost(t *testing.T) {
 	for ip, want := range map[string]string{
 		"10.0.0.1": "10.0.0.1:80", "::1": "[::1]:80", "[::1]": "[::1]:80", "h/a?b#": "h/a?b#:80",
 	} {
-		_, err := c.Delete(t.Context(), directory.Server{Registration: directory.Registration{IP: ip, HTTPPort: 80}},
+		_, err := c.Delete(t.Context(), directory.Server{IP: ip, HTTPPort: 80},
 			plan.Deletion{})
 		if dialed != want || err == nil {
 			t.Errorf("%s: dialed %s, want %s; %v", ip, dialed, want, err)

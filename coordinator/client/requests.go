@@ -125,7 +125,7 @@ func (c *Client) List(ctx context.Context, server directory.Server, adapter, tok
 			return Page{}, errorf(plan.BadResponse, "the listing contains the invalid chunk hash %.80q", k.Hash)
 		}
 		page.Entries[i] = Object{
-			Key:  chunks.Key{Hash: hash, Model: k.Model, Salt: k.Salt, Tags: k.Tags, Rank: k.Rank, Group: k.Group},
+			Hash: hash, Model: k.Model, Salt: k.Salt, Tags: k.Tags, Rank: k.Rank, Group: k.Group,
 			Size: entry.Size,
 		}
 	}

@@ -52,7 +52,7 @@ type process int64
 // the single byte seq.
 func (p process) batch(seq int64, options ...batchOption) *Batch {
 	b := &Batch{
-		Holder:   chunks.Holder{Instance: "i1", Incarnation: int64(p), Tier: chunks.L1, Backend: "dram"},
+		Instance: "i1", Incarnation: int64(p), Tier: chunks.L1, Backend: "dram",
 		Seq:      seq,
 		Type:     Store,
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 1}},

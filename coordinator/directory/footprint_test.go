@@ -16,8 +16,8 @@ func TestFootprints_CountsOnlyConfirmedCopies(t *testing.T) {
 	uniqueBytesOfA := func(d *Directory) int64 { return d.Footprints(0, time.Hour)["a"][bothTiers].Only }
 	store := func(d *Directory, id string, seq int64, tier chunks.Tier, shared bool) {
 		d.Apply(&Batch{
-			Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "x", Shared: shared},
-			Seq:    seq, Type: Store,
+			Instance: id, Incarnation: 1, Tier: tier, Backend: "x", Shared: shared,
+			Seq: seq, Type: Store,
 			Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 1}},
 			Runs:     []chunks.Run{{Ranks: 1, Size: 100, Hashes: []byte("h")}},
 		})

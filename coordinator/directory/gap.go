@@ -46,17 +46,15 @@ func (d *Directory) StreamState(id string) (StreamState, bool) {
 		return StreamState{}, false
 	}
 	return StreamState{
-		StreamRef: StreamRef{
-			Instance:       id,
-			RegistrationID: d.registrationID(id),
-			Incarnation:    stream.Incarnation,
-			Next:           stream.Next,
-		},
-		Gap:          stream.Gap,
-		AwaitsReport: stream.Renewed,
-		lostBatches:  stream.Missing,
-		lostEvents:   stream.Dropped,
-		tableVersion: d.tableVersion,
+		Instance:       id,
+		RegistrationID: d.registrationID(id),
+		Incarnation:    stream.Incarnation,
+		Next:           stream.Next,
+		Gap:            stream.Gap,
+		AwaitsReport:   stream.Renewed,
+		lostBatches:    stream.Missing,
+		lostEvents:     stream.Dropped,
+		tableVersion:   d.tableVersion,
 	}, true
 }
 

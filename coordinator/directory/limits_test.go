@@ -19,7 +19,7 @@ func padded(i, length int) string { return fmt.Sprintf("%06d", i) + strings.Repe
 // storeBatch returns a batch in which the server "a" stores one key of the given size in its private L2 pool.
 func storeBatch(seq int64, size int64) *Batch {
 	return &Batch{
-		Holder:   chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
+		Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs",
 		Seq:      seq,
 		Type:     Store,
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 1}},
@@ -127,7 +127,7 @@ func TestChangeChunkSize_MarksCachesIncompleteFromLevel4(t *testing.T) {
 		d.BindChunkSize(256)
 		d.Apply(storeBatch(1, 1))
 		// Clear the mark that every new pool has.
-		d.Repair(&Repair{Step: Unlistable, Pool: Pool{Instance: "a", Backend: "fs"}})
+		d.Repair(&Repair{Step: Unlistable, Instance: "a", Backend: "fs"})
 		d.ChangeChunkSize(256, true)
 		if d.Streams()[0].Gap || len(d.IncompletePools()) > 0 {
 			t.Fatalf("level %d: confirming the chunk size marked a cache as incomplete", level)

@@ -14,7 +14,7 @@ import (
 // world size is listed with the sizes that are stored.
 func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page []Pin) {
 	legacy, table := d.capturePins()
-	lister := keyLister{pinPage: pinPage{model: model, salt: salt, offset: offset, limit: limit}, table: &table}
+	lister := keyLister{model: model, salt: salt, offset: offset, limit: limit, table: &table}
 	lister.resolveScopes(d.Chunks())
 	lister.listLegacyPins(&legacy)
 	lister.listPinnedChunks()

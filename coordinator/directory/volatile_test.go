@@ -71,7 +71,7 @@ func TestVolatile_SuccessorInheritsNothing(t *testing.T) {
 	d.Expire([]uint64{firstRegistration}, nil, 1)
 	d.Register(newRegistration("i2", secondRegistration), noChunkSize)
 	d.ApplyOrdered(process(1).batch(2, inVolatileL2, fromServer("i2")), timeZero)
-	disk := Disk{Pool: Pool{Instance: "i1", Backend: "ram"}, Successor: "i2"}
+	disk := Disk{Instance: "i1", Backend: "ram", Successor: "i2"}
 	d.ChangeDisks([]DiskChange{{Action: MoveDisk, Disk: disk}})
 	expectEqual(t, "placements", placements(d), "2 l2 i2")
 }

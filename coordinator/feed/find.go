@@ -59,7 +59,7 @@ func (f *Feed) FindAndExtend(q *routers.Query, engines []routers.EnginePrefix,
 	for i := range search.Servers {
 		if server := &search.Servers[i]; server.Registered && server.Usable > 0 {
 			into = append(into, routers.PrefixMatch{
-				Holder:   routers.Holder{Server: server.ID},
+				Server:   server.ID,
 				CPU:      server.L1 * search.Size,
 				Disk:     server.Usable * search.Size,
 				Shared:   server.Shared * search.Size,

@@ -21,8 +21,8 @@ func TestFindAndExtend_CountsOnlyChunksThatAnAttachedEngineCanLoad(t *testing.T)
 	store := func(world int, ids []uint32) {
 		seq++
 		dir.Apply(&directory.Batch{
-			Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
-			Seq:    seq, Type: directory.Store,
+			Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs",
+			Seq: seq, Type: directory.Store,
 			Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(world, 0), Width: 32}},
 			Runs:     []chunks.Run{{Ranks: 1<<world - 1, Size: 1, Hashes: hasher.Hashes(nil, ids)}},
 		})

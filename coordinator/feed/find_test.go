@@ -21,7 +21,7 @@ import (
 type prefixChunks struct{ cpu, disk, shared int }
 
 func matchOn(server string, n prefixChunks) routers.PrefixMatch {
-	return routers.PrefixMatch{Holder: routers.Holder{Server: server}, CPU: n.cpu * size, Disk: n.disk * size,
+	return routers.PrefixMatch{Server: server, CPU: n.cpu * size, Disk: n.disk * size,
 		Shared: n.shared * size}
 }
 

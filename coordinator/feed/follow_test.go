@@ -292,9 +292,9 @@ func (p *randomChanges) batch(server string) directory.Batch {
 	}
 	p.seqs[server]++
 	b := directory.Batch{
-		Holder: chunks.Holder{Instance: server, Incarnation: p.incarnations[server], Tier: chunks.L1, Backend: "dram"},
-		Seq:    p.seqs[server],
-		Type:   pick(p, directory.Store, directory.Store, directory.Delete), Sent: 2,
+		Instance: server, Incarnation: p.incarnations[server], Tier: chunks.L1, Backend: "dram",
+		Seq:  p.seqs[server],
+		Type: pick(p, directory.Store, directory.Store, directory.Delete), Sent: 2,
 		Families: []chunks.Family{part.Family},
 		Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes[from*32:]}},
 	}
@@ -323,7 +323,7 @@ func (p *randomChanges) batch(server string) directory.Batch {
 func (p *randomChanges) repair() string {
 	p.repairs++
 	b := p.batch("a")
-	r := directory.Repair{Number: p.repairs, Pool: directory.Pool{Backend: "s3"}, Step: directory.Begin,
+	r := directory.Repair{Number: p.repairs, Backend: "s3", Step: directory.Begin,
 		Bits: directory.FilterBits(1), Server: "a"}
 	p.Repair(&r)
 	r.Step, r.Families, r.Runs = pick(p, directory.Add, directory.Remove), b.Families, b.Runs

@@ -126,7 +126,7 @@ func (s *subscription) publishIfChanged(ns *namespace, state *chunkState) {
 	}
 	s.published.set(key, state.checksum)
 	s.enqueue(routers.Chunk{
-		ChunkID: routers.ChunkID{Model: ns.model, Salt: ns.space.Salt, Hash: ns.chunkKey(state.hash)},
-		Parent:  ns.chunkKey(state.parent), NumTokens: state.numTokens, Copies: state.copies,
+		Model: ns.model, Salt: ns.space.Salt, Hash: ns.chunkKey(state.hash),
+		Parent: ns.chunkKey(state.parent), NumTokens: state.numTokens, Copies: state.copies,
 	})
 }

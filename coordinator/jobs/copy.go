@@ -98,7 +98,7 @@ func newCopier(run *Run) *copier {
 		startedAt:    run.Now(),
 		lastProgress: run.Now(),
 		staging:      stagingArea{chunks: map[chunkRef]*stagedChunk{}, noEngineAt: map[engineModel]time.Time{}},
-		wantedSet:    wantedSet{byID: map[candidateID]*wantedChunk{}, repaired: map[plan.Copy]bool{}},
+		byID:         map[candidateID]*wantedChunk{}, repaired: map[plan.Copy]bool{},
 		prefixes:     map[chunkRef]*prefixHistory{},
 		servers:      map[uint64]*serverHistory{},
 		engines:      map[targetEngine]*engineHistory{},

@@ -42,7 +42,7 @@ func TestGroupIntoPrefixes_PutsEveryChunkIntoOnePrefix(t *testing.T) {
 	} {
 		const bothRanks = 0b11 // Each chunk has two ranks of 4 bytes.
 		var wanted []*wantedChunk
-		for _, hash := range strings.Fields(c.wanted) {
+		for hash := range strings.FieldsSeq(c.wanted) {
 			family := chunks.Family{Ranks: chunks.KVRank(2, 0)}
 			candidate := chunks.Candidate{Family: family, Hash: hash, Ranks: bothRanks, BytesPerRank: 4}
 			wanted = append(wanted, &wantedChunk{Candidate: candidate})

@@ -92,7 +92,7 @@ func (c *copier) dispatch() {
 	q := &c.queue
 	isWarmUp := !c.isDrain
 	for len(q.prefixes) > 0 && c.mayStartLoad() {
-		l := &load{resolvedPrefix: resolvedPrefix{prefix: q.prefixes[0]}}
+		l := &load{prefix: q.prefixes[0]}
 		reason := c.prepare(l)
 		if reason == reasonNoRoom && isWarmUp && len(q.running) > 0 {
 			return // A running load that fails releases its reserved bytes.

@@ -27,7 +27,7 @@ func TestResidency_NeedsCompleteEvidence(t *testing.T) {
 		"another engine's access": {
 			foundKeys: 2, events: plan.Events{Accessed: []chunks.Key{key("x", 1), key("y", 2)}}, want: -1},
 		"a chunk was deleted": {
-			foundKeys: 2, events: plan.Events{Accessed: both, Deleted: []plan.Copy{{Chunk: plan.Chunk{Hash: "y"}}}},
+			foundKeys: 2, events: plan.Events{Accessed: both, Deleted: []plan.Copy{{Hash: "y"}}},
 			want: 1},
 		"no gap": {
 			foundKeys: 2, events: plan.Events{Accessed: both}, change: func(s *directory.StreamState) { s.Gap = false },

@@ -63,7 +63,7 @@ func TestListPools_ListsThroughEveryServer(t *testing.T) {
 			if page, _ := strconv.Atoi(a.Token); page+1 < pages {
 				a.Objects, a.Next = common, strconv.Itoa(page+1)
 			} else if seesMirror && mirrorHasMatch {
-				a.Objects = []plan.ListedObject{{Key: chunks.Key{Model: "retired", Hash: []byte{1}}}}
+				a.Objects = []plan.ListedObject{{Model: "retired", Hash: []byte{1}}}
 			}
 		}
 		actions = append(actions, p.Step(now, plan.Done{Action: actions[0]})...)

@@ -248,7 +248,7 @@ func describePurge(j *directory.Job, event *registry.Event) {
 // outcome returns one server's part in a job.
 func outcome(j *directory.Job, server string, amount int64, failure string) registry.WorkerOutcome {
 	return registry.WorkerOutcome{
-		WorkerRef: registry.WorkerRef{Instance: server},
+		Instance:  server,
 		State:     State(j),
 		NumTokens: amount,
 		Error:     failure,

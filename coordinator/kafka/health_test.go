@@ -87,7 +87,7 @@ func TestHealth_FailedPartitionHoldsBackOnlyItself(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, 2)
 			var servers [2][]string // by partition
-			for _, server := range strings.Fields("a b c d e f") {
+			for server := range strings.FieldsSeq("a b c d e f") {
 				r := oneKeyReport(server, 1)
 				w.produce(r)
 				servers[r.Partition] = append(servers[r.Partition], server)

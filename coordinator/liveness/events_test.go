@@ -17,7 +17,7 @@ const maxStallDelay = maxExpiryDelay + check
 // report commits a batch in which a server stores one chunk in L1. It is the same chunk for all servers.
 func (f *fleet) report(id string, seq int64) {
 	f.commit(mpfsm.EncodeReportsAt(&directory.Directory{}, time.Now(), []directory.Batch{{
-		Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: seq,
+		Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram", Seq: seq,
 		Type:     directory.Store,
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
 		Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: []byte("hash-001")}},

@@ -88,7 +88,7 @@ func groupIntoBatches(keys []checkpointKey, tokensByHash map[string]directory.Ch
 		return batches
 	}
 	// The accesses are reported for L1, because L1 accesses do not change the LRU order of L2.
-	b := directory.Batch{Type: directory.Access, Holder: chunks.Holder{Tier: chunks.L1}}
+	b := directory.Batch{Type: directory.Access, Tier: chunks.L1}
 	b.Families, b.Runs = mpfsm.Runs(accessed.keys, accessed.values)
 	for i := range b.Runs {
 		b.Runs[i].Times = uint32(min(b.Runs[i].Size, math.MaxUint32))

@@ -154,8 +154,8 @@ func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 				if p.Tier == "l2" {
 					tier = chunks.L2
 				}
-				placements = append(placements, chunks.Placement{Holder: chunks.Holder{Instance: p.Instance,
-					Incarnation: p.Incarnation, Tier: tier, Backend: p.Backend, Shared: p.Shared}, Size: p.Size})
+				placements = append(placements, chunks.Placement{Instance: p.Instance,
+					Incarnation: p.Incarnation, Tier: tier, Backend: p.Backend, Shared: p.Shared, Size: p.Size})
 			}
 			slices.SortFunc(placements, func(a, b chunks.Placement) int {
 				return strings.Compare(a.Instance+a.Tier.String(), b.Instance+b.Tier.String())
@@ -384,8 +384,8 @@ func TestRead_ExplainsCorruptedAndTruncatedFiles(t *testing.T) {
 	}
 	const invalidCode = "\xc1"
 	const firstSection = headerBytes + 1 + 15 // after the map's length and the name of its first section
-	serverConfig := bytes.Index(checkpoint, []byte("server_config"))
-	tier := bytes.LastIndex(checkpoint[:serverConfig], []byte("\xa2l2")) // the string "l2"
+	before, _, _ := bytes.Cut(checkpoint, []byte("server_config"))
+	tier := bytes.LastIndex(before, []byte("\xa2l2")) // the string "l2"
 	for want, b := range map[string][]byte{
 		"the file is empty": nil,
 		"the file is not a checkpoint of LMCache's MP coordinator": meta,

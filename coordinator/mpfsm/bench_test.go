@@ -18,8 +18,8 @@ func stored(rnd *rand.Rand, seq int64, keys, ranks int) directory.Batch {
 		hashes[i] = byte(rnd.Uint32())
 	}
 	return directory.Batch{
-		Holder: chunks.Holder{Instance: "mp-node-1", Incarnation: 1_760_000_000, Tier: chunks.L1, Backend: "dram"},
-		Seq:    seq, Type: directory.Store,
+		Instance: "mp-node-1", Incarnation: 1_760_000_000, Tier: chunks.L1, Backend: "dram",
+		Seq: seq, Type: directory.Store,
 		Families: []chunks.Family{{Model: "meta-llama/Llama-3.1-70B", Ranks: chunks.KVRank(ranks, 0), Width: 32}},
 		Runs:     []chunks.Run{{Ranks: uint16(1<<ranks - 1), Size: 1 << 20, Hashes: hashes}},
 	}
@@ -92,8 +92,8 @@ func BenchmarkCapture(b *testing.B) {
 	for i := range directory.MaxServers {
 		p.Directory.Register(directory.Registration{ID: fmt.Sprint(i), IP: "10.0.0.1", HTTPPort: 1,
 			RegistrationID: uint64(i + 1)}, 256)
-		p.Directory.Apply(&directory.Batch{Holder: chunks.Holder{Instance: fmt.Sprint(i), Tier: chunks.L1,
-			Backend: "dram"}, Seq: 1, Type: directory.Config, Capacity: 1})
+		p.Directory.Apply(&directory.Batch{Instance: fmt.Sprint(i), Tier: chunks.L1,
+			Backend: "dram", Seq: 1, Type: directory.Config, Capacity: 1})
 	}
 	b.Run("capture", func(b *testing.B) {
 		for b.Loop() {

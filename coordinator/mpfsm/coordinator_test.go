@@ -111,7 +111,7 @@ func tagged() []sample {
 }
 
 var sampleRepair = directory.Repair{
-	Term: 7, Number: 2, Pool: directory.Pool{Backend: "s3"}, Step: directory.Add, Server: "mp-node-1",
+	Term: 7, Number: 2, Backend: "s3", Step: directory.Add, Server: "mp-node-1",
 	Families: []chunks.Family{sampleFamily}, Runs: []chunks.Run{{Ranks: 1, Size: 4096, Hashes: []byte("hash-001")}},
 }
 
@@ -404,7 +404,7 @@ const (
 )
 
 func anyRepair(rnd *rand.Rand) []byte {
-	r := directory.Repair{Term: 1, Number: uint64(rnd.IntN(3)), Pool: directory.Pool{Backend: "b"},
+	r := directory.Repair{Term: 1, Number: uint64(rnd.IntN(3)), Backend: "b",
 		Step: directory.RepairStep(1 + rnd.IntN(6))}
 	if r.Step == directory.Begin {
 		r.Bits = directory.FilterBits(int64(rnd.IntN(2)) * 150_000)
@@ -432,8 +432,8 @@ func anyHash(rnd *rand.Rand) []byte { return fmt.Appendf(nil, "hash-%d", rnd.Int
 
 func anyBatch(rnd *rand.Rand) directory.Batch {
 	b := directory.Batch{
-		Holder: chunks.Holder{Instance: anyServerID(rnd), Incarnation: int64(rnd.IntN(4)),
-			Tier: oneOf(rnd, chunks.L1, chunks.L2), Backend: "b"},
+		Instance: anyServerID(rnd), Incarnation: int64(rnd.IntN(4)),
+		Tier: oneOf(rnd, chunks.L1, chunks.L2), Backend: "b",
 		Seq:     1 + int64(rnd.IntN(12)),
 		Part:    oneOf[int64](rnd, 0, 0, 0, 0, 1, 1),
 		More:    oneIn(rnd, 3),

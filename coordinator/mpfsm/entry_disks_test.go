@@ -12,10 +12,9 @@ import (
 func TestDisks_Golden(t *testing.T) {
 	pool := directory.Pool{Instance: "mp-1", Backend: "fs"}
 	changes := []directory.DiskChange{
-		{Action: directory.RecordDisk, Disk: directory.Disk{
-			Pool: pool, RegistrationID: 7, IP: "10.0.0.7", HTTPPort: 8080, Path: "/cache", AbsentSince: 1760000000e6,
-		}},
-		{Action: directory.MoveDisk, Disk: directory.Disk{Pool: pool, Successor: "mp-2"}},
+		{Action: directory.RecordDisk,
+			Pool: pool, RegistrationID: 7, IP: "10.0.0.7", HTTPPort: 8080, Path: "/cache", AbsentSince: 1760000000e6},
+		{Action: directory.MoveDisk, Pool: pool, Successor: "mp-2"},
 	}
 	add := directory.Repair{
 		Term: 3, Number: 2, Pool: pool, Step: directory.Add, Server: "mp-1", Scan: true,

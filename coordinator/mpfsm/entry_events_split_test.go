@@ -60,7 +60,7 @@ type batchShape struct {
 }
 
 func (s batchShape) batch() directory.Batch {
-	b := directory.Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
+	b := directory.Batch{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs",
 		Seq: 1, Type: directory.Store}
 	hashWidths := []int{16, 24, 32}
 	for tenant := range s.tenants {

@@ -12,7 +12,7 @@ import (
 
 func TestLayout_Golden(t *testing.T) {
 	attachment := topology.Attachment{
-		Adapter: topology.Adapter{Server: "mp-1", Type: "s3", Shared: true}, Backend: "s3#2", Registration: 7,
+		Server: "mp-1", Type: "s3", Shared: true, Backend: "s3#2", Registration: 7,
 		Location: "west.example", Count: 1, Observed: true, SharesWith: "mp-2",
 	}
 	update := topology.Update{Changes: []topology.Change{
@@ -39,8 +39,8 @@ func checkLayoutGolden(t *testing.T, name string, update topology.Update) {
 
 	r := newReplica()
 	r.apply(oldEvents(0, []directory.Batch{{
-		Holder: chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true},
-		Seq:    1, Type: directory.Store, Families: []chunks.Family{sampleFamily},
+		Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true,
+		Seq: 1, Type: directory.Store, Families: []chunks.Family{sampleFamily},
 		Runs: []chunks.Run{{Ranks: 1, Size: 4096, Hashes: []byte("hash-001")}},
 	}}))
 	r.apply(written)

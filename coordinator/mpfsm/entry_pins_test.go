@@ -24,7 +24,7 @@ const (
 	pinEpoch      = 1_760_000_000 // Unix seconds
 )
 
-var testScope = directory.PinScope{Namespace: chunks.Namespace{Model: "m", Salt: "t"}, World: 2}
+var testScope = directory.PinScope{Model: "m", Salt: "t", World: 2}
 
 // pinFixture is a state machine with helpers that build pin entries as the API does.
 type pinFixture struct {
@@ -140,7 +140,7 @@ func (f *pinFixture) expire(now int64) { f.apply(EncodeExpire(nil, nil, registry
 // report applies a store or an access of a prompt's chunks in L2, with 100 bytes per key.
 func (f *pinFixture) report(event directory.EventType, prompt string, at int64) {
 	f.batches++
-	b := directory.Batch{Holder: chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
+	b := directory.Batch{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs",
 		Seq: f.batches, Type: event}
 	keys := keysOfPrompt(prompt, pinChunkSize)
 	b.Families, b.Runs = Runs(keys, slices.Repeat([]int64{100}, len(keys)))

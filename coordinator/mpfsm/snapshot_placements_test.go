@@ -16,7 +16,7 @@ func TestSnapshot_KeepsOldIdleTimesFromLevel5On(t *testing.T) {
 		family := chunks.Family{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 2}
 		d.Chunks().SetMinute(usedAt)
 		d.Apply(&directory.Batch{
-			Holder: chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: "fs"}, Seq: 1, Type: directory.Store,
+			Instance: "a", Tier: chunks.L2, Backend: "fs", Seq: 1, Type: directory.Store,
 			Families: []chunks.Family{family}, Runs: []chunks.Run{{Ranks: 1, Size: 1, Hashes: []byte("aa")}},
 		})
 		d.Chunks().SetMinute(now)

@@ -63,7 +63,7 @@ func promptContents(first uint32) (all []directory.ChunkTokens) {
 func (p *prefixPlane) report(kind directory.EventType, contents []directory.ChunkTokens) []byte {
 	p.seq++
 	b := directory.Batch{
-		Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: p.seq, Type: kind,
+		Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram", Seq: p.seq, Type: kind,
 		Families: []chunks.Family{{Model: "m", Ranks: 0x01000100, Width: 32}}, Runs: []chunks.Run{{Ranks: 1}},
 	}
 	for _, c := range contents {

@@ -25,7 +25,7 @@ func restoredReplica(level int) *replica {
 	r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, RegistrationID: 1}, 0))
 	r.apply(EncodeRegister(directory.Registration{ID: "b", IP: "b", HTTPPort: 1, RegistrationID: 2}, 0))
 	batch := fsm.NewBatch(registry.SessionID{1})
-	batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "engine"}, IP: "e", Port: 1, At: 1})
+	batch.Register(registry.Registration{Instance: "engine", IP: "e", Port: 1, At: 1})
 	r.apply(batch.Encode(1, 1))
 	r.apply(fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: 2}))
 	return r

@@ -12,8 +12,8 @@ import (
 
 func TestVolatile_Golden(t *testing.T) {
 	batch := directory.Batch{
-		Holder: chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "dax"},
-		Seq:    1, Type: directory.Config, Capacity: 9, Volatile: true,
+		Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "dax",
+		Seq: 1, Type: directory.Config, Capacity: 9, Volatile: true,
 	}
 	written := EncodeReportsAt(&directory.Directory{}, time.Unix(1_760_000_000, 0), []directory.Batch{batch})
 	golden(t, "events.v7", written)

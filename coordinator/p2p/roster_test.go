@@ -82,7 +82,7 @@ func forSeeds(t *testing.T, interval time.Duration, scenario func(w *world, a *p
 // start starts a process, which replaces the registrations with its ID or URL.
 func (w *world) start(id, url string) *process {
 	p := &process{
-		Server:  Server{ID: id, URL: url, LookupAddress: "5555", Incarnation: int64(len(w.processes))},
+		ID: id, URL: url, LookupAddress: "5555", Incarnation: int64(len(w.processes)),
 		running: true,
 		phase:   w.now + time.Duration(w.rand.IntN(3))*time.Second,
 		peers:   map[string]*adapter{}, connections: map[string]*process{},

@@ -130,7 +130,7 @@ func (c *Collector) record(list *[]Copy, listed map[Copy]bool, server string, sp
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if held := (Copy{Server: server, Chunk: Chunk{Namespace: space, Hash: string(hash)}}); !listed[held] {
+	if held := (Copy{Server: server, Namespace: space, Hash: string(hash)}); !listed[held] {
 		listed[held] = true
 		*list = append(*list, held)
 	}
@@ -172,7 +172,7 @@ func (c *Collector) BatchApplied(b *directory.Batch, stream directory.StreamStat
 }
 
 func (c *Collector) recordReport(b *directory.Batch) {
-	report := Report{Server: b.Instance, Report: evidence.Report{Sent: b.Sent, Arrived: c.now()}}
+	report := Report{Server: b.Instance, Sent: b.Sent, Arrived: c.now()}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if i, listed := c.reported[b.Instance]; listed {

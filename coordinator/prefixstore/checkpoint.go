@@ -164,11 +164,11 @@ func (cw *checkpointWriter) add(id nodeID, n *node) {
 		return
 	}
 	s := cw.store
-	e := entry{localOnly: n.localOnly}
-	e.Hash = s.index.borrowHash(id)
-	e.Offset = n.offset
-	e.Width = int(n.width)
-	e.ParentKnown = n.parentKnown()
+	e := entry{localOnly: n.localOnly,
+		Hash:        s.index.borrowHash(id),
+		Offset:      n.offset,
+		Width:       int(n.width),
+		ParentKnown: n.parentKnown()}
 	if n.parent != 0 {
 		e.Parent = s.index.borrowHash(n.parent)
 	}

@@ -30,7 +30,7 @@ func (s *Store) OpenContent(snapshot string) (io.ReadCloser, int64, error) {
 		return nil, 0, errors.Join(fmt.Errorf("%w: %w", errUnknownSnapshot, fs.ErrNotExist), frames.file.Close())
 	}
 	c.readers++
-	r := &contentReader{exporter: exporter{store: s}, checkpoint: c, frames: frames, file: new(bytes.Reader)}
+	r := &contentReader{store: s, checkpoint: c, frames: frames, file: new(bytes.Reader)}
 	if s.file.handle != nil {
 		r.file = s.file.handle
 	}

@@ -96,11 +96,11 @@ func readEntries(frame []byte, pinned slotSet, use func(*entry)) error {
 	for r.Left() > 0 {
 		flags := r.Byte()
 		previous := e.Hash
-		e = entry{localOnly: flags&flagLocalOnly != 0}
-		e.Width = int(flags & widthMask)
-		e.ParentKnown = flags&flagParentKnown != 0
-		e.Hash = r.RawString("hash", math.MaxUint8)
-		e.Parent = previous
+		e = entry{localOnly: flags&flagLocalOnly != 0,
+			Width:       int(flags & widthMask),
+			ParentKnown: flags&flagParentKnown != 0,
+			Hash:        r.RawString("hash", math.MaxUint8),
+			Parent:      previous}
 		if flags&flagParentIsPrevious == 0 {
 			e.Parent = r.RawString("parent", math.MaxUint8)
 		}

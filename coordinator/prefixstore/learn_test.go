@@ -143,7 +143,7 @@ func TestRechecks_StayWithinTheirMemory(t *testing.T) {
 	var r rechecks
 	tokens := make([]uint32, 1<<20)
 	for i := range 40 {
-		r.add(&offer{Prompt: Prompt{Tokens: tokens}}, i%len(recheckDelays), time.Time{})
+		r.add(&offer{Tokens: tokens}, i%len(recheckDelays), time.Time{})
 		if r.bytes > maxOfferBytes/2 {
 			t.Fatalf("%d bytes wait, want at most %d", r.bytes, maxOfferBytes/2)
 		}

@@ -53,7 +53,7 @@ func TestFind_AgreesWithHashingTheWholePrompt(t *testing.T) {
 			wantEngines = append(wantEngines, engine)
 		}
 
-		selector, gotEngines := Selector{Namespace: chunks.Namespace{Model: "m"}}, slices.Clone(wantEngines)
+		selector, gotEngines := Selector{Model: "m"}, slices.Clone(wantEngines)
 		finder.Match(selector, wantEngines, &want)
 		if err := finder.Find(ids, selector, gotEngines, &got); err != nil {
 			t.Fatal(err)

@@ -52,7 +52,7 @@ func TestMatch_EngineLoadsWhatItsServersHoldUnderTheirOwnSuffixes(t *testing.T) 
 
 			engines := make([]routers.EnginePrefix, 1)
 			engines[0].Server, engines[0].OtherServers, engines[0].GPU = "a", []string{"b"}, tt.gpu*chunkSize
-			finder.Match(Selector{Namespace: chunks.Namespace{Model: "m"}}, engines, &s)
+			finder.Match(Selector{Model: "m"}, engines, &s)
 			if got := engines[0].CPU / chunkSize; got != tt.want {
 				t.Errorf("got %d chunks for the engine, want %d", got, tt.want)
 			}

@@ -25,8 +25,8 @@ type process struct {
 func (p *process) report(edit ...func(*directory.Batch)) directory.Verdict {
 	p.seq++
 	b := directory.Batch{
-		Holder: chunks.Holder{Instance: "mp-1", Incarnation: p.incarnation, Tier: chunks.L1, Backend: "dram"},
-		Seq:    p.seq, Type: directory.Store, Sent: registry.Micros(time.Now().Add(p.clockSkew).UnixMicro()),
+		Instance: "mp-1", Incarnation: p.incarnation, Tier: chunks.L1, Backend: "dram",
+		Seq: p.seq, Type: directory.Store, Sent: registry.Micros(time.Now().Add(p.clockSkew).UnixMicro()),
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 4}},
 		Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: binary.BigEndian.AppendUint32(nil, uint32(p.seq))}},
 	}

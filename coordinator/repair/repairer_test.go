@@ -131,7 +131,7 @@ func TestRepairer_Deadlines(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		for _, id := range []string{hangsAtOnce, hangsOnListing} {
-			from := directory.Server{Registration: directory.Registration{ID: id}}
+			from := directory.Server{ID: id}
 			began := time.Now()
 			err := New(Options{Servers: hangingServers{}}).repairPool(ctx, directory.Repair{}, from)
 			if took := time.Since(began); err == nil || took != client.DefaultDeadline {

@@ -223,7 +223,7 @@ func runCommand[Result any](ctx context.Context, c *Commander, job lifecycle.Job
 // error message that starts with action. affected is the number of keys or chunks that the command changed.
 func commandOutcome(serverID, action string, result []byte, affected int64, err error) registry.EventFinish {
 	finish := registry.EventFinish{State: registry.EventDone, NumTokens: affected, Detail: string(result)}
-	outcome := registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: serverID}, NumTokens: affected}
+	outcome := registry.WorkerOutcome{Instance: serverID, NumTokens: affected}
 	prefix := action + " " + Quote(serverID) + " failed"
 	switch {
 	case err != nil:

@@ -83,7 +83,7 @@ func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 
 		requests := f.takeDeletes()
 		requestsTo := map[string]string{}
-		for _, request := range strings.Split(requests, "; ") {
+		for request := range strings.SplitSeq(requests, "; ") {
 			server := request[:1]
 			requestsTo[server] += request
 		}

@@ -17,7 +17,7 @@ func TestPurge_KeepsTheKeysOfASecondAdapter(t *testing.T) {
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", "0102")
 		f.store(chunks.Holder{Instance: "a", Backend: "fs", Shared: true}, "t", "030405")
 		defer f.lead()()
-		spec := purge.Spec{Filter: purge.Filter{BySalt: true, Salt: "t"}}
+		spec := purge.Spec{BySalt: true, Salt: "t"}
 		id, err := f.StartPurge(t.Context(), NewEventID("purge"), spec)
 		if err != nil {
 			t.Fatal(err)

@@ -53,8 +53,8 @@ type drainOptions struct {
 // drain starts a drain. done is as for copy.
 func (c *client) drain(s *server, options drainOptions, done func(directory.Job)) (id string) {
 	process, _ := c.w.directory().Process(s.id)
-	job := directory.Job{ID: c.newID("drain"), Kind: registry.CommandDrain, Server: process, Copy: options.CopySpec}
-	job.CopyProgress = jobs.OpenAccount(c.w.directory(), process, options.restart)
+	job := directory.Job{ID: c.newID("drain"), Kind: registry.CommandDrain, Server: process, Copy: options.CopySpec,
+		CopyProgress: jobs.OpenAccount(c.w.directory(), process, options.restart)}
 	c.w.tracef("the operator starts %s of %s with %+v", job.ID, s.id, options)
 	c.createJob(job, done)
 	return job.ID

@@ -69,7 +69,7 @@ func (l layoutScript) start(s *server) *server {
 // wantPurge purges the prompt's tenant, and compares the stores that the purge could not verify.
 func (l layoutScript) wantPurge(unverified ...string) {
 	l.t.Helper()
-	l.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true, Salt: "a"}}, l.track(func(job directory.Job) {
+	l.operator.purge(purge.Spec{BySalt: true, Salt: "a"}, l.track(func(job directory.Job) {
 		got := job.PurgeProgress
 		if got.Verified != (len(unverified) == 0) || !slices.Equal(got.Unverified, unverified) {
 			l.t.Errorf("got %+v, want the unverified stores %q", got, unverified)
@@ -260,7 +260,7 @@ func TestLayouts_EvictionDoesNotCountWhatAPurgeIsDeleting(t *testing.T) {
 				l.runFor(time.Minute)
 
 				s.slowDeletes = 8 * time.Second
-				l.operator.purge(purge.Spec{Filter: purge.Filter{Model: dense.Model}}, l.track(func(directory.Job) {}))
+				l.operator.purge(purge.Spec{Model: dense.Model}, l.track(func(directory.Job) {}))
 				l.await(time.Minute, func() bool {
 					jobs := l.directory().ActiveJobs()
 					return len(jobs) > 0 && jobs[0].PurgeProgress.Phase == purge.PhaseDelete
@@ -297,7 +297,7 @@ func TestLayouts_PurgeIsNotVerifiedIfAServerExpiresDuringIt(t *testing.T) {
 		s := l.start(l.addMember(bucket, "s3", true))
 		l.start(l.addMember(bucket, "s3", true))
 		s.rejectsDeletes = true
-		l.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true, Salt: "a"}}, l.track(func(job directory.Job) {
+		l.operator.purge(purge.Spec{BySalt: true, Salt: "a"}, l.track(func(job directory.Job) {
 			want := []purge.Finding{{Reason: purge.ServerExpired, Subject: s.id}}
 			if got := job.PurgeProgress; got.Verified || !slices.Equal(got.Warnings, want) {
 				t.Errorf("got %+v, want an unverified purge with the warnings %v", got, want)

@@ -233,7 +233,7 @@ func TestPurge_SilentServersOfASharedPool(t *testing.T) {
 			for _, server := range servers[:c.silent] {
 				server.process.cache.FailL2Deletes(func(mpmodel.Object) bool { return true })
 			}
-			progress := s.wantPurgeWith(purge.Spec{Filter: purge.Filter{BySalt: true}, Force: c.force}, c.want)
+			progress := s.wantPurgeWith(purge.Spec{BySalt: true, Force: c.force}, c.want)
 			if c.silent < c.servers {
 				s.wantInL2(servers[0], 0)
 			} else if progress.Verified {

@@ -119,7 +119,7 @@ func TestPurge_SameSeedGivesSameTrace(t *testing.T) { checkReplays(t, runPurgeSc
 
 // TestPurge_Verdicts scripts one case for each reason to fail, and for the irregularities that are no such reason.
 func TestPurge_Verdicts(t *testing.T) {
-	unsalted := purge.Spec{Filter: purge.Filter{BySalt: true}}
+	unsalted := purge.Spec{BySalt: true}
 	forced := purge.Spec{Filter: unsalted.Filter, Force: true}
 	deleteSilently := func(s *script, p *prompt, tier string) {
 		s.a.reportFault = reportsHeldBack

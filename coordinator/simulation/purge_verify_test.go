@@ -77,7 +77,7 @@ func newSinglePoolScript(t *testing.T, adapter string) (*script, *server) {
 func (s *script) runPurge() directory.Job {
 	s.t.Helper()
 	done, await := s.finished()
-	s.operator.purge(purge.Spec{Filter: purge.Filter{BySalt: true}}, done)
+	s.operator.purge(purge.Spec{BySalt: true}, done)
 	return await()
 }
 

@@ -60,9 +60,7 @@ func convertReport(p *process, report *mpmodel.Report, sent time.Time) (batches 
 	family := chunks.Family{Model: benchEngine.Model, Ranks: chunks.KVRank(1, 0), Width: hashBytes}
 	for _, b := range report.Batches {
 		batch := directory.Batch{
-			Holder: chunks.Holder{
-				Instance: p.id, Incarnation: p.cache.Config().Incarnation, Tier: chunks.L1, Backend: b.Backend,
-			},
+			Instance: p.id, Incarnation: p.cache.Config().Incarnation, Tier: chunks.L1, Backend: b.Backend,
 			Seq: int64(b.Seq), Type: types[b.Type], Sent: registry.Micros(sent.UnixMicro()),
 			Capacity: b.CapacityBytes, Revision: int64(b.Revision),
 		}

@@ -65,7 +65,7 @@ func newWorld(seed uint64, chunkSize int, tracing bool) *world {
 	}
 	w := &world{
 		seed: seed, hasher: hasher, tracing: tracing, readReport: parseReport,
-		counts: map[string]int{}, chunkNames: map[string]string{}, verdict: verdict{lapses: map[string]string{}},
+		counts: map[string]int{}, chunkNames: map[string]string{}, lapses: map[string]string{},
 	}
 	w.cluster = newCluster(w)
 	return w

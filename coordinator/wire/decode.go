@@ -113,19 +113,17 @@ func eventType(v []rest.Value) directory.EventType {
 // batchHeader converts a batch's field values to a Batch without entries.
 func batchHeader(v []rest.Value) directory.Batch {
 	return directory.Batch{
-		Holder: chunks.Holder{
-			Instance:    v[fieldInstance].Str,
-			Incarnation: v[fieldIncarnation].Int(),
-			Tier:        chunks.Tier(slices.Index(tiers, v[fieldTier].Str) + 1),
-			Backend:     v[fieldBackend].Str,
-			Shared:      v[fieldShared].Boolean,
-		},
-		Seq:      v[fieldSeq].Int(),
-		Type:     eventType(v),
-		Sent:     secondsToMicros(v[fieldSent].Float),
-		Dropped:  v[fieldDropped].Int(),
-		Capacity: v[fieldCapacity].Int(),
-		Revision: v[fieldRevision].Int(),
+		Instance:    v[fieldInstance].Str,
+		Incarnation: v[fieldIncarnation].Int(),
+		Tier:        chunks.Tier(slices.Index(tiers, v[fieldTier].Str) + 1),
+		Backend:     v[fieldBackend].Str,
+		Shared:      v[fieldShared].Boolean,
+		Seq:         v[fieldSeq].Int(),
+		Type:        eventType(v),
+		Sent:        secondsToMicros(v[fieldSent].Float),
+		Dropped:     v[fieldDropped].Int(),
+		Capacity:    v[fieldCapacity].Int(),
+		Revision:    v[fieldRevision].Int(),
 	}
 }
 

@@ -66,7 +66,7 @@ func ReadNamed(raw []byte) (groups []*Named, numKeys int, err error) {
 		s := setup{k.Namespace(), chunks.WorldOf(k.Rank), len(k.Hash)}
 		group := bySetup[s]
 		if group == nil {
-			group = &Named{Prompt: chunks.Prompt{Namespace: s.Namespace, World: s.world, Width: s.width}}
+			group = &Named{Namespace: s.Namespace, World: s.world, Width: s.width}
 			for rank := range s.world {
 				group.Ranks = append(group.Ranks, chunks.KVRank(s.world, rank))
 			}

@@ -97,7 +97,7 @@ func (s *scanner) findLayout(i int) *layout {
 	if !ok {
 		return nil
 	}
-	c.values = append(c.values, entryValue{span: span{start: end}, slot: slotNone})
+	c.values = append(c.values, entryValue{start: end, slot: slotNone})
 
 	// The signature identifies a layout. It consists of the hash's length and the entry's text, in which each value is
 	// replaced by the number of its slot. Those numbers are control characters that JSON text cannot contain.

@@ -112,7 +112,7 @@ func TestFind_NamesOnlyPodsThatServeTheModel(t *testing.T) {
 			t.Fatal(err)
 		}
 		e := New([]routers.Finder{test.stored, test.engines}, func() *podmap.Map { return m })
-		q := request{Query: routers.Query{Model: "m", Tokens: make([]uint32, 16)}}
+		q := request{Model: "m", Tokens: make([]uint32, 16)}
 		err = e.find(&q)
 		var got []string
 		for _, result := range q.results {
@@ -127,8 +127,8 @@ func TestFind_NamesOnlyPodsThatServeTheModel(t *testing.T) {
 func TestFind_RemembersABoundedNumberOfUnknownModels(t *testing.T) {
 	e := New([]routers.Finder{fakeServers{"m": {1}}}, nil)
 	for i := range 2 * maxUnknownModels {
-		_ = e.find(&request{Query: routers.Query{Model: "m"}})
-		_ = e.find(&request{Query: routers.Query{Model: fmt.Sprint("x", i)}})
+		_ = e.find(&request{Model: "m"})
+		_ = e.find(&request{Model: fmt.Sprint("x", i)})
 	}
 	if got := e.UnknownModels(); len(got) != maxUnknownModels || slices.Contains(got, "m") {
 		t.Errorf("got %q, want %d names without m", got, maxUnknownModels)
@@ -173,7 +173,7 @@ func TestFind_TellsASnapshotFromItsRepository(t *testing.T) {
 		}
 		e := New([]routers.Finder{fakeServers{"org/model": {1}}, test.engines}, func() *podmap.Map { return m })
 		for model, want := range test.want {
-			q := request{Query: routers.Query{Model: model, Tokens: make([]uint32, 16)}}
+			q := request{Model: model, Tokens: make([]uint32, 16)}
 			err = e.find(&q)
 			var got []string
 			for _, result := range q.results {

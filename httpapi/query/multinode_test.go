@@ -62,7 +62,7 @@ func TestFind_MultiNodeEngineGetsPrefixThatAllServersHold(t *testing.T) {
 		},
 		"GPU blocks do not depend on the servers": {
 			found: matches{
-				{Holder: routers.Holder{Server: "a", Pod: "abc:1"}, GPU: 3, CPU: 3, Disk: 3},
+				{Server: "a", Pod: "abc:1", GPU: 3, CPU: 3, Disk: 3},
 				{Holder: server("a"), CPU: 8, Disk: 8},
 			},
 			want: matches{{Holder: pod("abc:1"), GPU: 3, CPU: 3, Disk: 3}},
@@ -70,7 +70,7 @@ func TestFind_MultiNodeEngineGetsPrefixThatAllServersHold(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			e := New([]routers.Finder{&fakeFinder{model: "m", matches: test.found}}, func() *podmap.Map { return m })
-			q := request{Query: routers.Query{Model: "m", Tokens: []uint32{1, 2, 3, 4, 5, 6, 7, 8}}}
+			q := request{Model: "m", Tokens: []uint32{1, 2, 3, 4, 5, 6, 7, 8}}
 			if err := e.find(&q); err != nil {
 				t.Fatal(err)
 			}

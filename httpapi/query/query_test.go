@@ -32,7 +32,7 @@ func (p *fakeFinder) Knows(model string) bool { return model == p.model }
 
 // match returns a PrefixMatch for a server, a pod, or both.
 func match(server, pod string, gpu, cpu, disk int) routers.PrefixMatch {
-	return routers.PrefixMatch{Holder: routers.Holder{Server: server, Pod: pod}, GPU: gpu, CPU: cpu, Disk: disk}
+	return routers.PrefixMatch{Server: server, Pod: pod, GPU: gpu, CPU: cpu, Disk: disk}
 }
 
 // testPodMap has one server that renames a model, one that does not, and one without pods.

@@ -11,18 +11,18 @@ import (
 func TestDetailedProblems_NameEverySubjectOnceAndKeepTheWording(t *testing.T) {
 	closedPort := func(p *Problems, names ...string) {
 		for _, name := range names {
-			p.AddFinding(problem.Finding{Kind: "MP server", Name: name, Problem: problem.Problem{Urgent: true,
-				Reason: problem.Reason{Code: "closed", Detail: "port of " + name, Advice: "restart NAME"}}})
+			p.AddFinding(problem.Finding{Kind: "MP server", Name: name, Urgent: true,
+				Code: "closed", Detail: "port of " + name, Advice: "restart NAME"})
 		}
 	}
 	// The second replica reports nothing new. The third adds server c and a full disk.
 	var own, second, third Problems
-	own.Add(problem.Problem{Reason: problem.Reason{Code: "notice", Detail: "a notice"}})
+	own.Add(problem.Problem{Code: "notice", Detail: "a notice"})
 	closedPort(&own, "a", "b")
 	closedPort(&second, "b", "a")
 	closedPort(&third, "c")
-	third.Add(problem.Problem{Reason: problem.Reason{Code: "notice", Detail: "a notice"}})
-	third.Add(problem.Problem{Reason: problem.Reason{Code: "disk", Detail: "a full disk"}, Urgent: true})
+	third.Add(problem.Problem{Code: "notice", Detail: "a notice"})
+	third.Add(problem.Problem{Code: "disk", Detail: "a full disk", Urgent: true})
 
 	type row struct {
 		detail        string

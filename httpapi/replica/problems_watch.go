@@ -5,7 +5,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/panics"
@@ -72,5 +71,5 @@ func (s *Server) recentFleetProblems(ctx context.Context) []problem.Finding {
 			return latest.findings
 		}
 	}
-	return s.checkFleet(ctx, &Status{Status: cluster.Status{NodeID: s.opts.Node.NodeID()}})
+	return s.checkFleet(ctx, &Status{NodeID: s.opts.Node.NodeID()})
 }

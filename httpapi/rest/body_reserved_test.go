@@ -10,7 +10,7 @@ import (
 
 func TestReadReservedBody(t *testing.T) {
 	const headSize, maxBody = 100, 1000
-	s := &Server{Options: Options{MaxBody: maxBody}}
+	s := &Server{MaxBody: maxBody}
 	for _, size := range []int{0, headSize, headSize + 1, 2 * headSize, 2*headSize + 1, maxBody, maxBody + 1} {
 		for _, declared := range []int{size, -1} {
 			t.Run(fmt.Sprintf("%d bytes declared as %d", size, declared), func(t *testing.T) {

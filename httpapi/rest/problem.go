@@ -62,8 +62,7 @@ func (s *Server) writeProblem(w http.ResponseWriter, r *http.Request, err error)
 		w.WriteHeader(StatusClientGone)
 		return
 	}
-	var fs Faults
-	if errors.As(err, &fs) {
+	if fs, ok := errors.AsType[Faults](err); ok {
 		s.writeFaults(w, fs, contentTypeHint(r, fs))
 		return
 	}

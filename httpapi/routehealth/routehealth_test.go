@@ -67,7 +67,7 @@ func TestFindings_AreProblemsOnlyIfTheyNeedAnOperator(t *testing.T) {
 		{"engine disconnected", func(o *observation) { o.sources[0].Connected = false },
 			"engine_events_unreadable!"},
 		{"engine loads its model", func(o *observation) {
-			o.servers[0].NoEngines, o.sources[0] = true, engines.Source{Pod: engines.Pod{Server: "mp-1"}}
+			o.servers[0].NoEngines, o.sources[0] = true, engines.Source{Server: "mp-1"}
 		}, "engine_events_unreadable"},
 		{"ready pod without an engine", func(o *observation) {
 			o.podStatus.UsesKubernetes, o.servers[0] = true, Server{ID: "mp-1", NoEngines: true}

@@ -107,7 +107,7 @@ func TestWire_DecodeAndAppend(t *testing.T) {
 				if err != nil {
 					t.Fatalf("%s: %v", encoding, err)
 				}
-				if want := strings.Split(row.Name, "/")[0]; m.Type() != want {
+				if want, _, _ := strings.Cut(row.Name, "/"); m.Type() != want {
 					t.Fatalf("%s: type %s, want %s", encoding, m.Type(), want)
 				}
 				seen[m.Type()] = true

@@ -38,7 +38,7 @@ type EnginePrefix struct {
 // CPU tier if e.TrustConnector is set.
 func (e *EnginePrefix) UsablePrefix() PrefixMatch {
 	match := PrefixMatch{
-		Holder:   Holder{Server: e.Server, Pod: e.Pod},
+		Server: e.Server, Pod: e.Pod,
 		GPU:      e.GPU,
 		CPU:      max(e.GPU, e.CPU),
 		MayLeave: e.Suspect,

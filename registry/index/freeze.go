@@ -1,6 +1,7 @@
 package index
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 )
@@ -85,8 +86,8 @@ func (f *Frozen[V]) Range(shard int, fn func(key Key, holders []*Holder[V])) {
 		f.vals = append(f.vals, atomic.LoadUint64(&slots[i].val))
 	}
 	fs.mu.Lock()
-	for i := len(fs.undo) - 1; i >= 0; i-- {
-		f.vals[fs.undo[i].slot] = fs.undo[i].val
+	for _, v := range slices.Backward(fs.undo) {
+		f.vals[v.slot] = v.val
 	}
 	fs.mu.Unlock()
 	step := scatterStride(len(f.vals))

@@ -183,7 +183,7 @@ func (l *clusterLoad) checkStoredState(want Digest, gaps map[string]bool) {
 			if gaps[w.String()] && !fullSyncRepairs {
 				continue
 			}
-			ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()},
+			ref := registry.StreamRef{Instance: w.Instance(), Worker: w.Rank(),
 				Location: location}
 			for _, key := range w.Holds(location) {
 				if !holds(state, registry.Key(key), ref) {

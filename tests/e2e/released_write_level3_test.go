@@ -3,6 +3,7 @@ package e2e
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/http"
 	"os"
 	"os/exec"
@@ -95,9 +96,7 @@ func (w *level3Writer) storePinAndLease(firstToken int64) {
 			"tags": tagged, "token_ids": tokens}
 		w.store(prompt, tokens)
 		for _, request := range protections {
-			for name, value := range prompt {
-				request[name] = value
-			}
+			maps.Copy(request, prompt)
 			w.post("/cache/pins", request)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"regexp"
 	"slices"
@@ -290,9 +291,7 @@ func (r *replay) gauges(recorded any, verdict string, rule map[string]float64) m
 	if verdict == "defect" {
 		out["pull_socket_message_count"], out["reply_socket_message_count"] = float64(r.pushed), float64(r.requested)
 	}
-	for name, v := range rule {
-		out[name] = v
-	}
+	maps.Copy(out, rule)
 	return out
 }
 

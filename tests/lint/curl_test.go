@@ -25,7 +25,7 @@ var (
 // unknownCurlOptions returns the long options of all curl commands in a text that are not among curlOptions.
 func unknownCurlOptions(text string) (unknown []string) {
 	for _, command := range curlCommand.FindAllString(strings.ReplaceAll(text, "\\\n", " "), -1) {
-		for _, word := range strings.Fields(quotedWord.ReplaceAllString(command, "")) {
+		for word := range strings.FieldsSeq(quotedWord.ReplaceAllString(command, "")) {
 			if strings.HasPrefix(word, "--") && !slices.Contains(curlOptions, word) {
 				unknown = append(unknown, word)
 			}

@@ -147,7 +147,7 @@ func parseHello(frame []byte) (hello, *Rejection) {
 	if err != nil {
 		return hello{}, refuse(malformed, "%v", err)
 	}
-	h := hello{Identity: Identity{ClusterID: f[0], NodeID: f[1], PeerAddr: f[2]}, Wanted: f[3]}
+	h := hello{ClusterID: f[0], NodeID: f[1], PeerAddr: f[2], Wanted: f[3]}
 	if f, err := helloFields(frame, 6); err == nil && disk.IDPattern.MatchString(f[4]) {
 		if progress, err := parseProgress(f[5]); err == nil {
 			h.Process = Process{Run: f[4], Progress: progress}

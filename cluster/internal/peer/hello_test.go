@@ -23,7 +23,7 @@ func TestHello_MatchesDocumentation(t *testing.T) {
 	}
 	want := map[string][]byte{
 		"hello": append([]byte{streamRaft},
-			hello{Identity: Identity{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400"}, Wanted: "n2"}.frame()...),
+			hello{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400", Wanted: "n2"}.frame()...),
 		"answer": helloResponse{Code: WrongNode, NodeID: "n3", ClusterID: "c1",
 			Reason: `this is node "n3", not`}.frame(),
 	}

@@ -118,7 +118,7 @@ func TestPort_RaftConnections(t *testing.T) {
 // cluster. A node without a cluster accepts Raft connections only from the one that it expects to join. Refusals have a
 // reason and are counted.
 func TestPort_Hello(t *testing.T) {
-	valid := hello{Identity: Identity{ClusterID: "c", NodeID: "n2", PeerAddr: "n2:9400"}}
+	valid := hello{ClusterID: "c", NodeID: "n2", PeerAddr: "n2:9400"}
 	with := func(change func(*hello)) []byte {
 		h := valid
 		change(&h)
@@ -283,7 +283,7 @@ func TestPort_SlowHandshakes(t *testing.T) {
 		client := startPort(t, Config{Network: net.Host("b"), Listen: "b:1"}, "n2", "c")
 		slowHost := net.Host("x")
 		begin := time.Now()
-		slowHello := hello{Identity: Identity{ClusterID: "c", NodeID: "n9", PeerAddr: "x:1"}}
+		slowHello := hello{ClusterID: "c", NodeID: "n9", PeerAddr: "x:1"}
 		handshake := append([]byte{streamHTTP}, slowHello.frame()...)
 		var lifetimes []time.Duration
 		done := make(chan time.Duration, 3*maxConns)
@@ -423,7 +423,7 @@ func TestRaftTransport_HeartbeatsTakeTheMainLoop(t *testing.T) {
 		var resp raft.AppendEntriesResponse
 		// A heartbeat has only a term and a leader.
 		err := a.AppendEntries("n2", b.LocalAddr(), &raft.AppendEntriesRequest{
-			RPCHeader: raft.RPCHeader{ProtocolVersion: 3, ID: []byte("a"), Addr: []byte(a.LocalAddr())}, Term: 3,
+			ProtocolVersion: 3, ID: []byte("a"), Addr: []byte(a.LocalAddr()), Term: 3,
 		}, &resp)
 		if err == nil && !resp.Success {
 			err = errors.New("got a rejection, want success")

@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -149,12 +150,12 @@ func isFailedDial(arg any) bool {
 
 // subject returns the peer and the term that are named in raft's arguments.
 func subject(args []any) string {
-	var s string
+	var s strings.Builder
 	for i := 0; i+1 < len(args); i += 2 {
 		switch args[i] {
 		case "peer", "server-id", "target", "term":
-			s += " " + fmt.Sprint(args[i+1])
+			s.WriteString(" " + fmt.Sprint(args[i+1]))
 		}
 	}
-	return s
+	return s.String()
 }

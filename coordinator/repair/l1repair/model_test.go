@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/plan"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -223,13 +222,12 @@ func (m *lruModel) sample() statusSample {
 	for _, request := range m.requests {
 		locked[request.key] = true
 	}
-	return statusSample{requested: m.now, received: m.now, L1Census: plan.L1Census{
+	return statusSample{requested: m.now, received: m.now,
 		ResidentKeys: int64(len(m.order)),
 		LockedKeys:   int64(len(locked)),
 		LockTTL:      modelLockTTL,
 		LRU:          true,
-		ServerTime:   m.now.Add(m.clockSkew).Truncate(time.Second),
-	}}
+		ServerTime:   m.now.Add(m.clockSkew).Truncate(time.Second)}
 }
 
 // trackModel loses all events of a model for a while, and then tracks it through busy and idle periods.

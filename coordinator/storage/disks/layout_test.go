@@ -254,7 +254,7 @@ func TestLayout_RepeatedUpdateChangesNothing(t *testing.T) {
 	f := newFleet(t)
 	f.mount("a", t.TempDir(), "/nfs", true).store(keys(0, 10)...)
 	attach := func(revision uint64, backend string) []byte {
-		a := topology.Attachment{Adapter: topology.Adapter{Server: "a", Type: "fs", Shared: true}, Backend: backend}
+		a := topology.Attachment{Server: "a", Type: "fs", Shared: true, Backend: backend}
 		return mpfsm.EncodeLayout(topology.Update{
 			Revision: revision, Changes: []topology.Change{{Action: topology.Attach, Attachment: a}},
 		})

@@ -546,7 +546,7 @@ func TestScans_RejectsWhatItCannotScan(t *testing.T) {
 	add := func(g diskscan.Group) error {
 		return step(diskscan.Request{Step: diskscan.StepAdd, Keys: []diskscan.Group{g}})
 	}
-	longID := diskscan.StoreReport{StoreID: diskscan.StoreID{ID: strings.Repeat("x", diskscan.MaxIDBytes+1)}}
+	longID := diskscan.StoreReport{ID: strings.Repeat("x", diskscan.MaxIDBytes+1)}
 	one := []int64{1}
 	for name, tt := range map[string]struct{ got, want error }{
 		"another adapter": {target(f, "fs_native"), disks.ErrCannotScan},

@@ -235,7 +235,7 @@ func (c *comparison) addIndexed(g *Group) {
 			name := names.fileName(hash)
 			sum = c.nameSum(name)
 			if age, isEmpty := c.hashed.empty[sum]; isEmpty {
-				file := emptyFile{entry: entry{dir: c.Directory, name: name}, key: g.Key(hash), age: age}
+				file := emptyFile{dir: c.Directory, name: name, key: g.Key(hash), age: age}
 				c.hashed.emptyKeys = append(c.hashed.emptyKeys, file)
 				if c.mayStillGrow(file) { // Its key could not be indexed again.
 					continue

@@ -177,7 +177,7 @@ func (s *Scan) checkDirectory(c *comparison) error {
 	}
 
 	// Ask the cluster whether another server has an evenly spaced sample of the unindexed files.
-	sample := batch{Request: Request{Step: StepIdentify, Unindexed: int64(unindexed), Indexed: c.indexed.present}}
+	sample := batch{Step: StepIdentify, Unindexed: int64(unindexed), Indexed: c.indexed.present}
 	n := min(unindexed, sampleSize)
 	for i := 0; i < n && !sample.full(); i++ {
 		sample.add(c.unindexed.read(c.unindexed.keys[i*unindexed/n]))
@@ -237,7 +237,7 @@ func (s *Scan) correct(ctx context.Context, c *comparison, step string, list *ke
 // buildBatch looks at the files from position start on again, and collects those that still differ. On a slow disk, it
 // stops early, because the leader would otherwise end the repair first.
 func (s *Scan) buildBatch(c *comparison, step string, list *keyList, start int) (batch, error) {
-	b := batch{Request: Request{Step: step}, end: start}
+	b := batch{Step: step, end: start}
 	for b.end < len(list.keys) && !b.full() {
 		family, hash := list.read(list.keys[b.end])
 		b.end++

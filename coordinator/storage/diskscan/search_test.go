@@ -89,7 +89,7 @@ func (k indexedKeys) ReadIndex(start func(Target), keys func(*Group)) error {
 }
 
 func TestSearch_AttributesHashedNamesByTheIndex(t *testing.T) {
-	group := Group{Family: Family{Model: strings.Repeat("m", maxFileName), Salt: "a"}, Hashes: []Hash{{1}}}
+	group := Group{Model: strings.Repeat("m", maxFileName), Salt: "a", Hashes: []Hash{{1}}}
 	root := t.TempDir()
 	if err := os.WriteFile(filepath.Join(root, FileName(group.Key(Hash{1}))), []byte("data"), 0o644); err != nil {
 		t.Fatal(err)

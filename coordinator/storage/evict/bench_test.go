@@ -25,7 +25,7 @@ func plannerWithLocalDisks(servers int) *planner {
 		id := fmt.Sprint("mp-", i)
 		d.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 1, RegistrationID: uint64(i + 1)}, 0)
 		d.Apply(&directory.Batch{
-			Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: 1,
+			Instance: id, Incarnation: 1, Tier: chunks.L2, Backend: "fs", Seq: 1,
 			Type:     directory.Store,
 			Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
 			Runs:     []chunks.Run{{Ranks: 1, Size: 100, Hashes: fmt.Appendf(nil, "%08d%08d", i, servers+i)}},

@@ -20,7 +20,7 @@ func TestPlanRound_LargeTenantDoesNotStarveOthers(t *testing.T) {
 		hashes = append(hashes, byte(n>>8), byte(n))
 	}
 	d.Apply(&directory.Batch{
-		Holder: chunks.Holder{Instance: "mp-0", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: 2,
+		Instance: "mp-0", Incarnation: 1, Tier: chunks.L2, Backend: "fs", Seq: 2,
 		Type:     directory.Store,
 		Families: []chunks.Family{{Model: "m", Salt: "large", Ranks: chunks.KVRank(8, 0), Width: 2}},
 		Runs:     []chunks.Run{{Ranks: 0xff, Size: 100, Hashes: hashes}},
@@ -33,10 +33,10 @@ func TestPlanRound_LargeTenantDoesNotStarveOthers(t *testing.T) {
 
 func TestRecordOutcome_FailedRequestKeepsPoolSuspended(t *testing.T) {
 	p := plannerWithLocalDisks(0)
-	pool := goalPool{goal: goalID{salt: "t"}, Pool: directory.Pool{Backend: "s3"}}
+	pool := goalPool{goal: goalID{salt: "t"}, Backend: "s3"}
 	p.histories[pool] = poolHistory{suspension: suspension{}.extended(p.Now())}
 
-	q := &request{victims: []victim{{Key: chunks.Key{Salt: "t"}, pool: pool.Pool}}, err: io.EOF}
+	q := &request{victims: []victim{{Salt: "t", pool: pool.Pool}}, err: io.EOF}
 	p.recordOutcome(&round{requests: map[string][]*request{"a": {q}}})
 	if !p.histories[pool].active(p.Now(), overQuota) {
 		t.Error("a failed request ended the pool's suspension, want it to continue")
@@ -47,9 +47,9 @@ func TestProgress_ReadsTheLatestOperationOfTheTenant(t *testing.T) {
 	operation := func(failure string, salts ...string) registry.Event {
 		r := &round{}
 		for _, salt := range salts {
-			r.goals = append(r.goals, &goal{goalID: goalID{salt: salt}})
+			r.goals = append(r.goals, &goal{salt: salt})
 		}
-		finish := r.summarize([]registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "mp"}, Error: failure}})
+		finish := r.summarize([]registry.WorkerOutcome{{Instance: "mp", Error: failure}})
 		return registry.Event{State: finish.State, Detail: finish.Detail}
 	}
 	operations := []registry.Event{

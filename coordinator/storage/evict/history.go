@@ -91,7 +91,7 @@ func (p *planner) updateHistories(r *round) (gone []victim) {
 		pool := v.goal.in(v.pool)
 		if byPool[pool] == nil {
 			next := poolHistory{
-				suspension:   suspension{since: p.Now()},
+				since:        p.Now(),
 				disconnected: map[string]bool{},
 				unreported:   map[chunks.Name]attempts{},
 			}

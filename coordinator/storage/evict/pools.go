@@ -118,9 +118,9 @@ func (p *planner) limitGoals(s *selection) (goals []*goal) {
 		}
 		remaining := usage.Bytes - leaving[usage.Pool].bytes - purged[usage.Pool]
 		g := &goal{
-			goalID: goalID{reason: overLimit, pool: usage.Pool},
-			want:   amount{bytes: remaining - int64(float64(limit)*targetPercent/100)},
-			pools:  map[directory.Pool]int64{usage.Pool: usage.Keys},
+			reason: overLimit, pool: usage.Pool,
+			want:  amount{bytes: remaining - int64(float64(limit)*targetPercent/100)},
+			pools: map[directory.Pool]int64{usage.Pool: usage.Keys},
 		}
 		p.queues.prepare(g)
 		if remaining > limit && leaving[usage.Pool].copies < maxVictimsPerRound && s.canDelete(g.in(g.pool)) {
@@ -149,7 +149,7 @@ func (p *planner) idleGoals(s *selection) (goals []*goal) {
 	}
 	for _, usage := range ListPools(p.Directory.Chunks(), nil) {
 		g := &goal{
-			goalID:         goalID{reason: idle, pool: usage.Pool},
+			reason: idle, pool: usage.Pool,
 			want:           amount{copies: math.MaxInt64},
 			pools:          map[directory.Pool]int64{usage.Pool: usage.Keys},
 			lastIdleMinute: now.Add(-maxIdle).Unix()/60 - 1, // The whole minute must be old enough.

@@ -129,7 +129,7 @@ func (r *round) run(t *plan.Task, servers []string) registry.EventFinish {
 
 // sendAll sends the requests of one server in turn. After a failure, it skips the remaining ones for that adapter.
 func (r *round) sendAll(t *plan.Task, server string) registry.WorkerOutcome {
-	outcome := registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: server}, State: registry.EventDone}
+	outcome := registry.WorkerOutcome{Instance: server, State: registry.EventDone}
 	failed := map[l2adapter.Adapter]bool{}
 	for _, q := range r.requests[server] {
 		if failed[q.Adapter] {

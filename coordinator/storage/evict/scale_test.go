@@ -24,7 +24,7 @@ type reporter struct {
 
 func (f *fleet) addReporter() *reporter {
 	s := f.addServerOn(f.NewStore("fs", 0), func(o *simulation.ServerOptions) { o.NoEvents = true })
-	return &reporter{f: f, Holder: chunks.Holder{Instance: s.ID(), Incarnation: 1, Tier: chunks.L2, Backend: "fs"}}
+	return &reporter{f: f, Instance: s.ID(), Incarnation: 1, Tier: chunks.L2, Backend: "fs"}
 }
 
 func (r *reporter) send(b directory.Batch) {

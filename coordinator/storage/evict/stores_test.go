@@ -14,7 +14,7 @@ func (s server) attach(edit func(*topology.Attachment)) {
 	d, adapter := s.f.Directory(), s.Cache().Config().Adapter
 	registered, _ := d.Server(s.ID())
 	a := topology.Attachment{
-		Adapter: topology.Adapter{Server: s.ID(), Type: adapter}, Backend: adapter,
+		Server: s.ID(), Type: adapter, Backend: adapter,
 		Registration: registered.RegistrationID,
 	}
 	edit(&a)

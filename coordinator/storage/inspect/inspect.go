@@ -49,7 +49,7 @@ func (in *Inspector) Directory() *directory.Directory { return in.directory }
 
 // Open asks the sidecars for a scan, and replaces the purge's previous search. No earlier search may have had the ID.
 func (in *Inspector) Open(jobID, searchID string, filter purge.Filter) {
-	s := &search{Search: diskscan.Search{ID: searchID, Model: filter.Model}, sidecars: map[l2adapter.Adapter]Sidecar{}}
+	s := &search{ID: searchID, Model: filter.Model, sidecars: map[l2adapter.Adapter]Sidecar{}}
 	if filter.BySalt {
 		s.Salt = &filter.Salt
 	}

@@ -74,7 +74,7 @@ func (l *Layout) Apply(changes []Change) (next *Layout, moves []Move) {
 			continue
 		case c.Action == Merge:
 			next.merge(c.From, c.Attachment)
-			from := Attachment{Adapter: Adapter{Type: c.Type, Shared: true}, Backend: c.From}
+			from := Attachment{Type: c.Type, Shared: true, Backend: c.From}
 			moves = append(moves, Move{Action: Merge, From: from, To: c.Attachment})
 			continue
 		case c.Action == Inherit:

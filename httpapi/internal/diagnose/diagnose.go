@@ -35,11 +35,11 @@ const maxHolders = 256
 func Explain(f *promptkeys.Finder, reg *registry.Registry, collector *reports.Collector, p promptkeys.Prompt,
 	staleness time.Duration, now time.Time) Diagnosis {
 	x := explainer{finder: f, reg: reg, prompt: p, instance: p.Instance, staleness: staleness, now: now,
-		reports: collector, departed: reg.Departed()}
-	x.engines = slices.DeleteFunc(reg.Instances(), func(i registry.InstanceInfo) bool {
-		return p.Instance != "" && i.Instance != p.Instance
-	})
-	x.Diagnosis = Diagnosis{Tokens: len(p.Tokens), Profiles: f.Diagnose(reg, p), Holders: []promptkeys.Holder{}}
+		reports: collector, departed: reg.Departed(),
+		engines: slices.DeleteFunc(reg.Instances(), func(i registry.InstanceInfo) bool {
+			return p.Instance != "" && i.Instance != p.Instance
+		}),
+		Diagnosis: Diagnosis{Tokens: len(p.Tokens), Profiles: f.Diagnose(reg, p), Holders: []promptkeys.Holder{}}}
 	for _, found := range x.Profiles {
 		x.Holders = append(x.Holders, found.Holders...)
 	}

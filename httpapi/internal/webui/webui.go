@@ -34,9 +34,10 @@ func (d Document) HTML(needsToken bool) []byte {
 // New assembles the web UI. fleet is the name of the plane's instances in the navigation, and planeScript defines the
 // JavaScript constant "plane" as the plane's name in GET /admin/status.
 func New(fleet, planeScript, version string) Document {
-	style := read("third_party/uplot/uPlot.min.css")
+	var style strings.Builder
+	style.WriteString(read("third_party/uplot/uPlot.min.css"))
 	for _, name := range glob("styles/*.css") {
-		style += "\n" + read(name)
+		style.WriteString("\n" + read(name))
 	}
 	script := strings.Join([]string{
 		// The licenses are in the document, so that every copy of the libraries includes them.
@@ -48,10 +49,10 @@ func New(fleet, planeScript, version string) Document {
 		read("loader.js"),
 	}, "\n")
 	fill := strings.NewReplacer("{{version}}", html.EscapeString(version), "{{fleet}}", html.EscapeString(fleet),
-		"{{style}}", style, "{{script}}", script)
+		"{{style}}", style.String(), "{{script}}", script)
 	return Document{
 		html:          fill.Replace(read("index.html")),
-		StyleSources:  hashSource(style),
+		StyleSources:  hashSource(style.String()),
 		ScriptSources: hashSource(script) + " blob:", // Only a script that is already running can create a blob.
 	}
 }

@@ -23,7 +23,7 @@ func TestModules_ImportWhatTheyUseAndWriteNoMarkup(t *testing.T) {
 			if sources[from] == "" {
 				t.Errorf("%s imports %s, which does not exist", name, from)
 			}
-			for _, identifier := range strings.Fields(strings.ReplaceAll(statement[1], ",", " ")) {
+			for identifier := range strings.FieldsSeq(strings.ReplaceAll(statement[1], ",", " ")) {
 				if !regexp.MustCompile(`\b` + identifier + `\b`).MatchString(body) {
 					t.Errorf("%s does not use its import %s", name, identifier)
 				}

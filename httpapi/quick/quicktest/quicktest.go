@@ -55,22 +55,22 @@ func Converse(t testing.TB, addr string, pause time.Duration, parts ...string) s
 func Compare(t *testing.T, quick, plain string, rounds int, paths ...string) {
 	for round := range rounds {
 		g := grammar{rand.New(rand.NewPCG(0, uint64(round))), paths}
-		var all string
+		var all strings.Builder
 		for range 1 + g.IntN(3) {
-			all += g.request()
+			all.WriteString(g.request())
 		}
-		at := g.IntN(len(all) + 1)
+		at := g.IntN(len(all.String()) + 1)
 		var got, want string
 		for range 3 { // Retry a mismatch, because a connection reset can truncate a response.
-			want = Converse(t, plain, 200*time.Microsecond, all[:at], all[at:])
-			got = Converse(t, quick, 200*time.Microsecond, all[:at], all[at:])
+			want = Converse(t, plain, 200*time.Microsecond, all.String()[:at], all.String()[at:])
+			got = Converse(t, quick, 200*time.Microsecond, all.String()[:at], all.String()[at:])
 			if got == want {
 				break
 			}
 		}
 		if got != want {
 			t.Fatalf("round %d: the answer to %.2000q, sent in two parts of which the first has %d bytes, is\n"+
-				"%.2000q\nwant\n%.2000q", round, all, at, got, want)
+				"%.2000q\nwant\n%.2000q", round, all.String(), at, got, want)
 		}
 	}
 }

@@ -252,7 +252,7 @@ func BenchmarkFleet(b *testing.B) {
 	for i := range int64(8000) {
 		engine, rank := i/8, i%8
 		ip := fmt.Sprintf("10.0.%d.%d", engine/250, engine%250)
-		reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: fmt.Sprint(engine), Worker: rank},
+		reg.Register(registry.Registration{Instance: fmt.Sprint(engine), Worker: rank,
 			IP: ip, Port: 8500 + rank, PeerInitURL: new(fmt.Sprint(ip, ":", 8200+rank))})
 	}
 	b.Run("move", func(b *testing.B) {

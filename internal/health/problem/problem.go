@@ -92,7 +92,7 @@ func (t *Type) Severities() []Severity {
 // New returns a finding with the type's severity and remedy. detail says what was observed.
 func (t *Type) New(detail string) Finding {
 	reason := Reason{Code: t.Code, Detail: detail, Advice: t.Remedy}
-	return Finding{Problem: Problem{Reason: reason, Urgent: t.Severity == Urgent}}
+	return Finding{Reason: reason, Urgent: t.Severity == Urgent}
 }
 
 // Newf is like New, with a formatted detail.

@@ -165,7 +165,7 @@ func TestFindEngines_IgnoresEarlierProcesses(t *testing.T) {
 			reg := registry.New(registry.Options{})
 			reg.RaiseLevel(registry.NewestLevel)
 			now, at := record(t, reg, tt.outcomes), registry.Micros(tt.after.Microseconds())
-			reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: tt.restarted}, At: at})
+			reg.Register(registry.Registration{Instance: tt.restarted, At: at})
 			a, _ := reg.Worker(registry.WorkerRef{Instance: "a"})
 			if _, ok := FindEngines(reg, now).Finding(problem.EngineTimeouts, "a", a.Registered); !ok {
 				t.Error("got no finding for engine a, want one")
@@ -189,7 +189,7 @@ func TestFind_LateConfirmation(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			reg, dest := registry.New(registry.Options{}), registry.Target{Instance: "b", Location: "l"}
 			reg.RaiseLevel(registry.NewestLevel)
-			reg.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "b"}})
+			reg.Register(registry.Registration{Instance: "b"})
 			reg.ApplyOps(registry.Ops{Keys: []registry.Key{1},
 				Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "b"}, Location: "l"}})
 			move := func(source string, created registry.Micros, f registry.EventFinish) {

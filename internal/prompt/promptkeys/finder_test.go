@@ -211,7 +211,7 @@ func TestFind_SuspectsComeLast(t *testing.T) {
 	tokens := promptOf(1, 512)
 	reg.store(cached{instance: "silent", profile: "builtin@0", tokens: tokens, chunks: 2})
 	reg.store(cached{instance: "fresh", profile: "builtin@seed=0", tokens: tokens, chunks: 1})
-	beat := []registry.LastSeen{{WorkerRef: registry.WorkerRef{Instance: "silent"}, Any: at, Heartbeat: at}}
+	beat := []registry.LastSeen{{Instance: "silent", Any: at, Heartbeat: at}}
 	reg.ApplyLivenessReport(registry.LivenessReport{At: at + 1_000_000_000, SuspectAfter: 1_000_000, LastSeen: beat})
 	r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 	if len(r.Hits) != 2 || r.Hits[0].Instance != "fresh" || !r.Hits[1].Suspect {

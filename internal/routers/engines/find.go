@@ -26,7 +26,7 @@ func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.P
 		if !p.mayRunModel(q.Model) {
 			return
 		}
-		best := routers.PrefixMatch{Holder: routers.Holder{Server: p.Server, Pod: p.address}}
+		best := routers.PrefixMatch{Server: p.Server, Pod: p.address}
 		for i := range p.streams {
 			prefix := e.index.rankPrefix(p, i, q, l)
 			usable := prefix.UsablePrefix()

@@ -49,7 +49,7 @@ func newTestFleet(t testing.TB, chunkSize int) *testFleet {
 
 // addEngine adds an engine, and returns the cache of each of its ranks.
 func (f *testFleet) addEngine(address, server string, ranks int) (caches []*rankCache) {
-	p := &pod{Pod: Pod{Server: server}, address: address, model: "m"}
+	p := &pod{Server: server, address: address, model: "m"}
 	for range ranks {
 		caches = append(caches, f.engines.index.addCache(p))
 		p.streams = append(p.streams, &stream{cache: caches[len(caches)-1]})
@@ -72,8 +72,8 @@ func (f *testFleet) report(server string, eventType directory.EventType, salt st
 	}
 	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Salt: salt, Width: hashBytes}, 1)[0]
 	batch := directory.Batch{
-		Holder: chunks.Holder{Instance: server, Incarnation: 1, Tier: chunks.L1, Backend: "dram"},
-		Seq:    f.seqs[server], Type: eventType,
+		Instance: server, Incarnation: 1, Tier: chunks.L1, Backend: "dram",
+		Seq: f.seqs[server], Type: eventType,
 		Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes}},
 	}
 	if verdict := f.directory.Apply(&batch); verdict != directory.Applied {

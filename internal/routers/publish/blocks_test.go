@@ -41,10 +41,10 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		// The prompt has three blocks: two in its first chunk, and one in its second.
 		copies := []routers.Copy{{Server: "s", Tiers: routers.CPU}}
 		first := routers.Chunk{
-			ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Tokens: blocksFrom(0, 16000), Copies: copies,
+			Model: "m", Hash: "1", Tokens: blocksFrom(0, 16000), Copies: copies,
 		}
 		second := routers.Chunk{
-			ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1", Tokens: blocksFrom(32000), Copies: copies,
+			Model: "m", Hash: "2", Parent: "1", Tokens: blocksFrom(32000), Copies: copies,
 		}
 		source.update(first, second)
 		// The tree must load the second chunk's token IDs from the source.

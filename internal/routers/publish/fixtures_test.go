@@ -82,7 +82,7 @@ func (s *fakeSource) update(chunks ...routers.Chunk) {
 
 // chunk returns the i-th chunk of a prompt, with 32 tokens. As an update, a chunk without copies is a removal.
 func chunk(prompt string, i int, copies ...routers.Copy) routers.Chunk {
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "llama", Hash: prompt + strconv.Itoa(i)},
+	c := routers.Chunk{Model: "llama", Hash: prompt + strconv.Itoa(i),
 		Tokens: routers.PackedTokens{Packed: make([]byte, 32), Width: 1}, Copies: copies}
 	for k := range c.Tokens.Packed {
 		c.Tokens.Packed[k] = byte(i + k)

@@ -86,7 +86,7 @@ func TestLookups_Token(t *testing.T) {
 		header = r.Header.Get("Authorization")
 		fmt.Fprint(w, `{"event_id":"x","layout_info":{"i":["LocalCPUBackend",512]}}`)
 	})
-	l := Lookups{Credentials: Credentials{Token: "secret"}, URLs: []string{url}}
+	l := Lookups{Token: "secret", URLs: []string{url}}
 	if err := l.Learn(t.Context(), NewPrompts(1, 1, 512), "i", time.Minute); err != nil || header != "Bearer secret" {
 		t.Errorf("got the Authorization header %q and the error %v, want the bearer token", header, err)
 	}

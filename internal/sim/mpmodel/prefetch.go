@@ -46,7 +46,7 @@ func (s *Server) Prefetch(now time.Time, prompt Prompt) (id string, err error) {
 	if len(s.jobs) >= maxPrefetchJobs {
 		return "", errors.New("too many prefetches are already running")
 	}
-	job := &prefetchJob{PrefetchResult: PrefetchResult{TotalKeys: len(prompt.Parts)}}
+	job := &prefetchJob{TotalKeys: len(prompt.Parts)}
 	if prompt.Engine.Attention == Full { // LMCache plans no load at all if an object group has a window.
 		job.prompt = prompt
 	}

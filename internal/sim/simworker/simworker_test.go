@@ -80,7 +80,7 @@ func (c *controller) info(w *simworker.Worker) registry.WorkerInfo {
 func (c *controller) awaitIndex(ws ...*simworker.Worker) {
 	c.t.Helper()
 	for _, w := range ws {
-		ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()},
+		ref := registry.StreamRef{Instance: w.Instance(), Worker: w.Rank(),
 			Location: simworker.LocalCPU}
 		eventually(c.t, fmt.Sprintf("the index matches the cache of %s", w), func() bool {
 			keys := w.Holds(simworker.LocalCPU)

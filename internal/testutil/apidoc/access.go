@@ -17,12 +17,13 @@ var roles = []string{"query", "read", "operate", "admin"}
 // AuthFile writes a file for --auth-file with one token per role. The token is the name of its role.
 func AuthFile(t testing.TB) string {
 	t.Helper()
-	text := "tokens:\n"
+	var text strings.Builder
+	text.WriteString("tokens:\n")
 	for _, role := range roles {
-		text += fmt.Sprintf("- {name: %s-1, role: %s, sha256: %x}\n", role, role, sha256.Sum256([]byte(role)))
+		fmt.Fprintf(&text, "- {name: %s-1, role: %s, sha256: %x}\n", role, role, sha256.Sum256([]byte(role)))
 	}
 	file := filepath.Join(t.TempDir(), "tokens")
-	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+	if err := os.WriteFile(file, []byte(text.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	return file

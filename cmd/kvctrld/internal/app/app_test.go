@@ -71,8 +71,8 @@ func TestAdvertisedURL(t *testing.T) {
 func TestServe_APIKeys(t *testing.T) {
 	for addr, wantAuth := range map[string]bool{"": false, "127.0.0.1:9300": true} {
 		p := process{
-			Config: Config{Coordinator: coordinator.Coordinator{Addr: addr, Keys: []string{"k"}}},
-			log:    hclog.NewNullLogger(),
+			Coordinator: coordinator.Coordinator{Addr: addr, Keys: []string{"k"}},
+			log:         hclog.NewNullLogger(),
 		}
 		err := p.addAccess()
 		if gotAuth := p.access != nil; err != nil || gotAuth != wantAuth {

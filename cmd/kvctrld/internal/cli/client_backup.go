@@ -146,21 +146,19 @@ type backupSummary struct {
 func summarizeBackup(contents backup.Contents) backupSummary {
 	const coordinatorPlaneID = 1
 	return backupSummary{
-		stateMetadata: stateMetadata{
-			ClusterID:   contents.ClusterID,
-			NodeID:      contents.NodeID,
-			Created:     &contents.Made,
-			Version:     contents.Version,
-			Bytes:       contents.Size,
-			Index:       contents.Index,
-			Term:        contents.Term,
-			FormatLevel: contents.Level,
-			Digest:      contents.Digest.String(),
-		},
-		Members: len(contents.State.Members),
-		Workers: len(contents.State.Workers),
-		Chunks:  contents.Keys,
-		MPBytes: contents.Planes[coordinatorPlaneID],
+		ClusterID:   contents.ClusterID,
+		NodeID:      contents.NodeID,
+		Created:     &contents.Made,
+		Version:     contents.Version,
+		Bytes:       contents.Size,
+		Index:       contents.Index,
+		Term:        contents.Term,
+		FormatLevel: contents.Level,
+		Digest:      contents.Digest.String(),
+		Members:     len(contents.State.Members),
+		Workers:     len(contents.State.Workers),
+		Chunks:      contents.Keys,
+		MPBytes:     contents.Planes[coordinatorPlaneID],
 	}
 }
 

@@ -89,11 +89,12 @@ type forgetResponse struct {
 
 // printForgotten prints one line with the instance and the workers that were removed from the index.
 func printForgotten(w io.Writer, removed forgetResponse) {
-	message := fmt.Sprintf("removed instance %q", removed.Instance)
+	var message strings.Builder
+	fmt.Fprintf(&message, "removed instance %q", removed.Instance)
 	separator := ": worker "
 	for _, worker := range removed.Workers {
-		message += fmt.Sprintf("%s%d", separator, worker)
+		fmt.Fprintf(&message, "%s%d", separator, worker)
 		separator = ", "
 	}
-	row(w, message)
+	row(w, message.String())
 }

@@ -173,14 +173,12 @@ func inspectBackup(ctx context.Context, file string) (*inspectReport, error) {
 		return fail(err)
 	}
 	report := &inspectReport{
-		Kind: "backup",
-		stateMetadata: stateMetadata{
-			ClusterID: header.ClusterID,
-			NodeID:    header.NodeID,
-			Created:   &header.Made,
-			Version:   header.Version,
-		},
-		Members: []memberSummary{}, // An empty list must be [] in JSON, not null.
+		Kind:      "backup",
+		ClusterID: header.ClusterID,
+		NodeID:    header.NodeID,
+		Created:   &header.Made,
+		Version:   header.Version,
+		Members:   []memberSummary{}, // An empty list must be [] in JSON, not null.
 	}
 	report.Bytes, err = f.Seek(0, io.SeekEnd)
 	if err != nil {
@@ -200,9 +198,9 @@ func inspectDataDir(path string) (*inspectReport, error) {
 		return nil, err
 	}
 	report := &inspectReport{
-		Kind:          "data directory",
-		stateMetadata: stateMetadata{ClusterID: dir.ClusterID, NodeID: dir.NodeID},
-		Members:       []memberSummary{},
+		Kind:      "data directory",
+		ClusterID: dir.ClusterID, NodeID: dir.NodeID,
+		Members: []memberSummary{},
 		Log: &logSummary{
 			Store:      dir.LogStore,
 			FirstIndex: dir.FirstLog,

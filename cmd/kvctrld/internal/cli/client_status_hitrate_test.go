@@ -65,8 +65,8 @@ func TestStatus_PrintsHitRate(t *testing.T) {
 		if tt.report != nil {
 			tt.report.WindowSeconds = 300
 		}
-		status := replica.Status{Servers: 2, HitRate: tt.report}
-		status.NodeID = "n1"
+		status := replica.Status{Servers: 2, HitRate: tt.report,
+			NodeID: "n1"}
 		var got strings.Builder
 		printHitRate(&got, status, true)
 		if got.String() != tt.want {

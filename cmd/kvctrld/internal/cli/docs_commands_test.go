@@ -87,7 +87,7 @@ func checkInlineCommand(t *testing.T, file, line string) {
 // kvctrldCommandsIn returns the arguments of each kvctrld invocation in a shell script. Variables become "1".
 func kvctrldCommandsIn(shell string) (all [][]string) {
 	shell = strings.ReplaceAll(shell, "\\\n", " ")
-	for _, line := range strings.Split(shell, "\n") {
+	for line := range strings.SplitSeq(shell, "\n") {
 		for _, command := range shellSeparatorPattern.Split(line+" ", -1) {
 			words := shellWordPattern.FindAllString(shellVariablePattern.ReplaceAllString(command, "1"), -1)
 			if args, ok := kvctrldArguments(words); ok {

@@ -49,7 +49,7 @@ func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
 	// cobra adds this flag and this command itself.
 	flags := map[string]bool{"version": true}
 	commands := map[string]bool{"completion": true}
-	for _, name := range strings.Fields(strings.Join(otherProgramsFlags, " ")) {
+	for name := range strings.FieldsSeq(strings.Join(otherProgramsFlags, " ")) {
 		flags[name] = true
 	}
 	for _, cmd := range allSubcommands(newRootCommand()) {

@@ -98,7 +98,7 @@ func printRootHelp(w io.Writer, root *cobra.Command) {
 	fmt.Fprintf(w, "kvctrld is the server and the CLI of kvctrl, a %s.\n", root.Short)
 	for _, group := range commandGroups {
 		fmt.Fprintf(w, "\n%s\n", group.title)
-		for _, name := range strings.Fields(group.described) {
+		for name := range strings.FieldsSeq(group.described) {
 			cmd, _, err := root.Find([]string{name})
 			must(err)
 			fmt.Fprintf(w, "  %-12s %s\n", name, cmd.Short)

@@ -125,7 +125,7 @@ func TestServerErrorsNameCommandsInsteadOfRoutes(t *testing.T) {
 
 func TestHelp_DescribesTheCommandsOfTheMainPath(t *testing.T) {
 	_, stdout, _ := kvctrld("--help")
-	for _, name := range strings.Fields("init serve status instances lookup diagnose move pin unpin forget backup " +
+	for name := range strings.FieldsSeq("init serve status instances lookup diagnose move pin unpin forget backup " +
 		"restore agent storage drain quota purge") {
 		if !regexp.MustCompile(`\n  ` + name + `  +\w+ \w+`).MatchString(stdout) {
 			t.Errorf("--help does not describe %s", name)

@@ -250,7 +250,7 @@ func writeCommandFlags(p *markdownPage, cmd *cobra.Command, flags []flagRow, use
 
 // documentedCommands returns those of the space-separated commands that commandsPage has, each with its subcommands.
 func documentedCommands(root *cobra.Command, names string) (all []*cobra.Command) {
-	for _, name := range strings.Fields(names) {
+	for name := range strings.FieldsSeq(names) {
 		cmd, _, err := root.Find([]string{name})
 		if err != nil || cmd == root || oneOf(name, "serve", "coordinator") {
 			continue

@@ -65,7 +65,7 @@ func TestCheckConfig_ValidatesSettingsAndTheirFiles(t *testing.T) {
 		"coordinator --checkpoint-path JUNK":                            {2, "/file"},
 	} {
 		words := []string{"check-config"}
-		for _, word := range strings.Fields(args) {
+		for word := range strings.FieldsSeq(args) {
 			words = append(words, expand.Replace(word))
 		}
 		code, stdout, stderr := kvctrld(words...)

@@ -95,14 +95,14 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 
 func TestDiscovery_PresentsThisReplicasCertificate(t *testing.T) {
 	url, files := startMutualTLSServer(t, `{"node_id":"n2"}`)
-	withCert := replicaConfig{Config: app.Config{TLSCert: files.certFile, TLSKey: files.keyFile, TLSCA: files.caFile}}
+	withCert := replicaConfig{TLSCert: files.certFile, TLSKey: files.keyFile, TLSCA: files.caFile}
 	if got, err := withCert.discover(context.Background(), url); err != nil || got.NodeID != "n2" {
 		t.Errorf("with a certificate: got %+v and error %v, want the node n2", got, err)
 	}
 	if got, err := (replicaConfig{}).discover(context.Background(), url); err == nil {
 		t.Errorf("without a certificate: got %+v, want an error", got)
 	}
-	_, err := (replicaConfig{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.keyFile}}).client()
+	_, err := (replicaConfig{TLSCert: "/nonexistent", TLSKey: files.keyFile}).client()
 	if err == nil || !strings.Contains(err.Error(), "/nonexistent") {
 		t.Errorf("with a missing certificate file: got error %v, want one that names the file", err)
 	}

@@ -140,10 +140,10 @@ func newSimulate() *cobra.Command {
 func (s *simulation) readPrompts(cmd *cobra.Command) error {
 	changed := cmd.Flags().Changed
 	fleet := modelSelector{
-		modelIdentity: modelIdentity{Name: s.servers.Model, Salt: s.servers.Salt, WorldSize: s.engines.Ranks},
-		hasName:       changed("model"),
-		hasSalt:       changed("salt"),
-		hasWorldSize:  changed("ranks"),
+		Name: s.servers.Model, Salt: s.servers.Salt, WorldSize: s.engines.Ranks,
+		hasName:      changed("model"),
+		hasSalt:      changed("salt"),
+		hasWorldSize: changed("ranks"),
 	}
 	for _, arg := range s.promptArgs {
 		prompt, err := readPromptArg(cmd, arg)

@@ -194,15 +194,16 @@ type runKey struct {
 // newReport returns a report that describes the traffic and the fleet, and has no results yet.
 func newReport(t *trace.Trace, o Options) *Report {
 	return &Report{
-		Requests:        len(t.Requests),
-		Tokens:          t.Tokens(),
-		Models:          len(t.Models),
-		DurationSeconds: t.Duration().Seconds(),
-		Conversations:   t.Conversations(),
-		Servers:         cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
-		Setup: Setup{
-			Routers: o.Routers, RouterRestartSeconds: o.RouterRestartInterval.Seconds(), P2P: o.P2P, Rollout: o.Rollout,
-		},
+		Requests:             len(t.Requests),
+		Tokens:               t.Tokens(),
+		Models:               len(t.Models),
+		DurationSeconds:      t.Duration().Seconds(),
+		Conversations:        t.Conversations(),
+		Servers:              cmp.Or(o.Servers, t.ConcurrentServers(), DefaultServers),
+		Routers:              o.Routers,
+		RouterRestartSeconds: o.RouterRestartInterval.Seconds(),
+		P2P:                  o.P2P,
+		Rollout:              o.Rollout,
 		Capacity: Capacity{
 			Bytes: o.CapacityBytes, Tokens: o.CapacityTokens, L2Bytes: o.L2Bytes, L2Tokens: o.L2Tokens,
 		},

@@ -13,8 +13,6 @@ import (
 	"time"
 
 	"github.com/google/go-cmp/cmp"
-
-	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/app"
 )
 
 // sources are the inputs of kvctrld serve.
@@ -315,7 +313,7 @@ func TestConfig_ReportsAllErrorsTogether(t *testing.T) {
 
 // isMPSetting reports whether a setting of serve corresponds to a flag of `lmcache coordinator`.
 func isMPSetting(name string) bool {
-	return slices.Contains(optionNames(mpSettings(&Config{Config: app.Config{Controller: true}}).Options), name)
+	return slices.Contains(optionNames(mpSettings(&Config{Controller: true}).Options), name)
 }
 
 // sampleValue returns a valid value for an option, which differs from its default.

@@ -74,12 +74,13 @@ func (w *writer) writeProxy() error {
 	if err != nil {
 		return err
 	}
-	text := generatedHeader
+	var text strings.Builder
+	text.WriteString(generatedHeader)
 	variables := c.proxySettings()
 	for _, name := range sortedKeys(variables) {
-		text += variable(name, variables[name])
+		text.WriteString(variable(name, variables[name]))
 	}
-	w.tree.put(proxyVariables, []byte(text))
+	w.tree.put(proxyVariables, []byte(text.String()))
 	w.tree.put(proxyDir+"ca.crt", w.ca.bundle)
 	w.tree.put(proxyDir+"proxy.pem", slices.Concat(pair.cert, pair.key))
 	return nil

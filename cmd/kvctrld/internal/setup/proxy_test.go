@@ -79,7 +79,7 @@ func TestRun_ProxyFollowsTheCluster(t *testing.T) {
 	} {
 		run(t, dir, step.request)
 		got := files(t, dir)[proxyVariables]
-		for _, want := range strings.Fields(step.want) {
+		for want := range strings.FieldsSeq(step.want) {
 			if !strings.Contains(got, "\nFRONT_"+want+"\n") {
 				t.Errorf("got the variables\n%swant FRONT_%s", got, want)
 			}

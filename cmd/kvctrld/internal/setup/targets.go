@@ -268,11 +268,12 @@ scrape_configs:
 }
 
 func staticConfig(machines map[string]string, port int) string {
-	text := "      - labels: {kvctrl_cluster: default}\n        targets:\n"
+	var text strings.Builder
+	text.WriteString("      - labels: {kvctrl_cluster: default}\n        targets:\n")
 	for _, name := range sortedKeys(machines) {
-		text += fmt.Sprintf("          - %q # %s\n", hostPort(machines[name], port), name)
+		fmt.Fprintf(&text, "          - %q # %s\n", hostPort(machines[name], port), name)
 	}
-	return text
+	return text.String()
 }
 
 // writeSecrets writes the Secrets that the chart takes as auth.existingSecret and tls.existingSecret. With the

@@ -12,7 +12,7 @@ import (
 func TestParsePromptKeepsTheAttributesInEveryFormat(t *testing.T) {
 	salt := "bob"
 	want := Prompt{Tokens: []int64{7, 8},
-		Attributes: Attributes{Model: "org/m", WorldSize: 2, Salt: &salt, Tags: map[string]string{"user": "u"}}}
+		Model: "org/m", WorldSize: 2, Salt: &salt, Tags: map[string]string{"user": "u"}}
 	const fields = `"model_name":"org/m","world_size":2,"cache_salt":"bob","tags":{"user":"u"},"token_ids":[7,8]`
 	for name, text := range map[string]string{
 		"lookup request": `{` + fields + `}`,

@@ -17,8 +17,8 @@ const (
 
 // checkHit checks that the engine gives the same output when it loads the prompts that it has stored.
 func (v *verifier) checkHit(ctx context.Context, e *engine) Check {
-	c := comparison{wording: wording{name: hitCheck, when: "after a cache hit",
-		damaged: e.damageAdvice(), noisy: retryWhenIdle, notLoaded: e.notLoadedAdvice()}}
+	c := comparison{name: hitCheck, when: "after a cache hit",
+		damaged: e.damageAdvice(), noisy: retryWhenIdle, notLoaded: e.notLoadedAdvice()}
 	if f := e.compare(ctx, &c, func(round int) (*trial, *finding) { return v.trialFor(ctx, e, round) }); f != nil {
 		return f.check(hitCheck)
 	}

@@ -36,12 +36,11 @@ func (v *verifier) checkMoves(ctx context.Context, engines []*engine) {
 // checkMove checks that the destination gives the source's output for the prompts that are copied to it.
 func (v *verifier) checkMove(ctx context.Context, r route) Check {
 	source := r.source.holder.instance
-	c := comparison{wording: wording{
+	c := comparison{
 		name: moveCheck, when: "after a copy from " + source,
 		damaged:   "Do not move prompts between these engines. " + damagedTransferAdvice,
 		noisy:     noisyPairAdvice,
-		notLoaded: "Check that both engines have the same settings, and that this one's cache has room for the copies.",
-	}}
+		notLoaded: "Check that both engines have the same settings, and that this one's cache has room for the copies."}
 	f := r.destination.compare(ctx, &c, func(round int) (*trial, *finding) { return v.copyTrial(ctx, r, round) })
 	if f != nil {
 		return f.check(moveCheck)

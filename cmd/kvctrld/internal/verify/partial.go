@@ -26,8 +26,8 @@ func (v *verifier) checkPartialHits(ctx context.Context, e *engine) Check {
 		return skip("the model's context has room for only one chunk").check(partialCheck)
 	}
 	newComparison := func(when string) *comparison {
-		return &comparison{wording: wording{name: partialCheck, when: when, damaged: e.damageAdvice(),
-			noisy: retryWhenIdle}}
+		return &comparison{name: partialCheck, when: when, damaged: e.damageAdvice(),
+			noisy: retryWhenIdle}
 	}
 	hits := partialHits{
 		beginning: newComparison("after a hit on a prompt's beginning"),

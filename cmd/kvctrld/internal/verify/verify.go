@@ -76,7 +76,7 @@ func Run(ctx context.Context, opts Options) (Report, error) {
 // discover returns the engines behind a URL: one for each data-parallel rank. If the server cannot be used, the only
 // engine has a check that says so.
 func (v *verifier) discover(ctx context.Context, url string) []*engine {
-	e := engine{server: server{http: newHTTPClient(v.Timeout), url: url, apiKey: v.APIKey},
+	e := engine{http: newHTTPClient(v.Timeout), url: url, apiKey: v.APIKey,
 		vocabulary: usualVocabulary, logprobs: defaultLogprobs}
 	var f *finding
 	e.model, f = e.baseModel(ctx)

@@ -17,8 +17,8 @@ func (v *verifier) checkWholeHits(ctx context.Context, e *engine) Check {
 	case e.prefixTokens <= endingTokens:
 		return skip("the model's context is too short").check(wholeCheck)
 	}
-	c := comparison{wording: wording{name: wholeCheck, when: "after a hit on a whole prompt",
-		damaged: e.damageAdvice(), noisy: retryWhenIdle, notLoaded: e.notLoadedAdvice()}}
+	c := comparison{name: wholeCheck, when: "after a hit on a whole prompt",
+		damaged: e.damageAdvice(), noisy: retryWhenIdle, notLoaded: e.notLoadedAdvice()}
 	store := func(int) (*trial, *finding) { return v.storePrompts(ctx, e, e.prefixTokens-endingTokens) }
 	if f := e.compare(ctx, &c, store); f != nil {
 		return f.check(wholeCheck)

@@ -12,7 +12,7 @@ func TestRecords_MatchModelFromInlineToLargerThanSegment(t *testing.T) {
 	// Fill three rows, the last with more records than a segment holds.
 	rows, want := make([]Row, 3), make([][]Record, 3)
 	for i, count := range []int{5, 300, 40_000} {
-		for n := 0; n < count; n++ {
+		for n := range count {
 			table.Add(&rows[i], Record(n))
 			want[i] = append(want[i], Record(n))
 		}

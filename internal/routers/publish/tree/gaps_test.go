@@ -93,7 +93,7 @@ func (r *bridgeRun) changeSomething() {
 // setCopy sets the tiers in which a server holds a chunk, in the model and in the tree.
 func (r *bridgeRun) setCopy(hash, server string, tiers routers.Tiers) {
 	r.model.copies[hash][server] = tiers
-	c := routers.Chunk{ChunkID: routers.ChunkID{Hash: hash}, Parent: r.model.parents[hash]}
+	c := routers.Chunk{Hash: hash, Parent: r.model.parents[hash]}
 	c.NumTokens = bridgeRunBlockSize
 	for id, tiers := range r.model.copies[hash] {
 		c.Copies = append(c.Copies, routers.Copy{Server: id, Tiers: tiers})

@@ -112,7 +112,7 @@ func newFleetModel(r *rand.Rand, chunks int) *fleetModel {
 
 // chunk returns the update that describes a chunk's current state.
 func (f *fleetModel) chunk(hash string) routers.Chunk {
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: f.parents[hash],
+	c := routers.Chunk{Model: "m", Hash: hash, Parent: f.parents[hash],
 		Tokens: zeroTokens(32)}
 	for server, tiers := range f.copies[hash] {
 		c.Copies = append(c.Copies, routers.Copy{Server: server, Tiers: tiers})
@@ -314,7 +314,7 @@ func TestAdvanceEpoch_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
 	v := NewView("a", allTiers, everyTier)
 	tree.Open(v)
 	tree.epoch -= 2 // The counter wraps around while the removal is retained.
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Tokens: zeroTokens(32),
+	c := routers.Chunk{Model: "m", Hash: "1", Tokens: zeroTokens(32),
 		Copies: []routers.Copy{{Server: "a", Tiers: allTiers}}}
 	tree.Update([]routers.Chunk{c})
 	c.Copies = nil
@@ -340,7 +340,7 @@ func BenchmarkUpdate(b *testing.B) {
 			v := NewView("a", allTiers, everyTier)
 			tree.Open(v)
 			chunk := func(i int) routers.Chunk { // prompts of 32 chunks
-				c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
+				c := routers.Chunk{Model: "m", Hash: strconv.Itoa(i),
 					Tokens: routers.PackedTokens{Packed: benchmarkTokens, Width: 2}}
 				if i%32 > 0 {
 					c.Parent = strconv.Itoa(i - 1)
@@ -375,7 +375,7 @@ var benchmarkTokens = make([]byte, 512)
 
 func TestUpdate_ReplacesRetainedTokenIDs(t *testing.T) {
 	tree := New(testBlockSize, nil)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Tokens: zeroTokens(16),
+	c := routers.Chunk{Model: "m", Hash: "a", Tokens: zeroTokens(16),
 		Copies: []routers.Copy{{Server: "s", Tiers: allTiers}}}
 	tree.Update([]routers.Chunk{c})
 	c.Tokens = zeroTokens(16)
@@ -392,7 +392,7 @@ func TestUpdate_DiscardsOnlyOldestChangesAtTheLimit(t *testing.T) {
 	tree.maxChanges = 1000
 	tree.Open(v)
 	update := func(hash string, tiers routers.Tiers) {
-		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Tokens: zeroTokens(16),
+		tree.Update([]routers.Chunk{{Model: "m", Hash: hash, Tokens: zeroTokens(16),
 			Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}})
 	}
 	update("a", allTiers)
@@ -416,7 +416,7 @@ func TestUpdate_DiscardsOldChangesOfBusyViewsBeforeNewOnesOfOthers(t *testing.T)
 	tree.Open(quiet)
 	tree.Open(NewView("busy", allTiers, everyTier))
 	update := func(server string, hash int, tiers routers.Tiers) {
-		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(hash)},
+		tree.Update([]routers.Chunk{{Model: "m", Hash: strconv.Itoa(hash),
 			Tokens: zeroTokens(16), Copies: []routers.Copy{{Server: server, Tiers: tiers}}}})
 	}
 	for i := range 100 {
@@ -442,7 +442,7 @@ func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
 	tree.Open(v)
 	update := func(copies ...routers.Copy) {
 		for i := range 1000 {
-			tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
+			tree.Update([]routers.Chunk{{Model: "m", Hash: strconv.Itoa(i),
 				Tokens: zeroTokens(256), Copies: copies}})
 		}
 	}
@@ -462,7 +462,7 @@ func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
 	v := NewView("s", allTiers, everyTier)
 	tree.Open(v)
 	for i := range numChunks {
-		c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: fmt.Sprintf("%032d", i)}, NumTokens: 256,
+		c := routers.Chunk{Model: "m", Hash: fmt.Sprintf("%032d", i), NumTokens: 256,
 			Copies: []routers.Copy{{Server: "s", Tiers: routers.CPU}}}
 		if i%32 > 0 {
 			c.Parent = fmt.Sprintf("%032d", i-1)
@@ -489,7 +489,7 @@ func TestUpdate_WithholdsSubtreeIfHasherLacksTokenIDs(t *testing.T) {
 	tree.Open(v)
 	parent := ""
 	for _, hash := range []string{"1", "2", "3"} {
-		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: parent, NumTokens: 16,
+		tree.Update([]routers.Chunk{{Model: "m", Hash: hash, Parent: parent, NumTokens: 16,
 			Copies: []routers.Copy{{Server: "s", Tiers: routers.CPU}}}})
 		parent = hash
 	}
@@ -511,7 +511,7 @@ func TestClose_KeepsRemovalsWhenNodesAreReused(t *testing.T) {
 	tree.Open(v)
 	hash := func(i int) string { return fmt.Sprintf("%032d tags %d", i, i%2) }
 	update := func(i int, tiers routers.Tiers) {
-		c := routers.Chunk{ChunkID: routers.ChunkID{Model: fmt.Sprint("m", i/10), Hash: hash(i)}, NumTokens: 256,
+		c := routers.Chunk{Model: fmt.Sprint("m", i/10), Hash: hash(i), NumTokens: 256,
 			Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}
 		if i%10 > 0 {
 			c.Parent = hash(i - 1)
