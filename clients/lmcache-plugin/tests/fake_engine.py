@@ -41,6 +41,9 @@ class Rank:
     def list_loras(self) -> set[int]:
         return set(self.adapter_ids)
 
+    def remove_lora(self, number: int) -> None:
+        self.adapter_ids.remove(number)
+
     def add_lora(self, adapter: "Adapter") -> None:
         if adapter.load_inplace or adapter.lora_int_id not in self.adapter_ids:
             self.on_read(adapter)

@@ -173,6 +173,23 @@ class AdaptersTest(unittest.TestCase):
                     read()
                 self.assertEqual((self.core.stores, self.outcome()), ([], "none"))
 
+    def test_ranks_that_evict_different_adapters_read_them_again_together(self) -> None:
+        self.add_other(2)
+        self.core.last.adapter_ids.reverse()  # vLLM uses a step's adapters in the order of a set.
+        self.core.serve(Adapter(self.train("third", "other-3"), 3))
+        self.train("second")
+        self.core.first.on_read = self.core.last.on_read = reads = mock.Mock()
+        with self.assertLogs("kvctrl_lmcache", "WARNING"):
+            self.assertEqual((self.outcome(), reads.call_count), ("new", 2))
+
+    def test_request_that_loads_in_place_beside_one_that_does_not(self) -> None:
+        self.train("second")
+        self.core.last.on_read = reads = mock.Mock()
+        for adapter in Adapter(self.path, in_place=True), self.adapter:
+            self.core.admit(adapter)
+        self.core.step()
+        reads.assert_called_once()
+
     def test_step_never_reads_an_adapter_itself(self) -> None:
         self.core.last.on_read = reads = mock.Mock()
         self.core.serve(adapter := Adapter(self.path, in_place=True))

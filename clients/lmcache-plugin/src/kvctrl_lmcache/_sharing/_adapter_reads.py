@@ -54,7 +54,8 @@ def _check(output: SchedulerOutput) -> set[str]:
         return set()
     tracker, core = step
     requests = {name: request for name in output.num_scheduled_tokens if (request := core.scheduler.requests[name]).lora_request is not None}
-    adapters = {request.lora_request.lora_int_id: request.lora_request for request in requests.values()}
+    in_place_last = sorted((request.lora_request for request in requests.values()), key=lambda adapter: adapter.load_inplace)
+    adapters = {adapter.lora_int_id: adapter for adapter in in_place_last}
     tracker.adapters.before_step(list(adapters.values()), tracker.listener(core))
     for new in output.scheduled_new_reqs:
         if new.lora_request is not None and new.lora_request.load_inplace:  # The ranks would read the files once more in each step.

@@ -71,6 +71,11 @@ def read_adapters(worker: RankWorker, adapters: list[Adapter]) -> set[int]:
     return worker.list_loras()
 
 
+def keep_adapters(worker: RankWorker, ids: set[int]) -> None:
+    for other in worker.list_loras() - ids:
+        worker.remove_lora(other)
+
+
 def add_adapter(_worker: RankWorker, name: str, files: str) -> bool:
     engine = _storing_engine()
     return engine is None or _emptying.weights(engine).add_adapter(name, files)

@@ -168,11 +168,19 @@ def _repeat_lookups(core: EngineCore) -> None:
 
 
 def _loaded_adapters(core: EngineCore) -> set[int]:
-    return set().union(*ask_ranks(core.model_executor, _ranks.loaded_adapters))
+    return _common_adapters(core, ask_ranks(core.model_executor, _ranks.loaded_adapters))
 
 
 def _read_adapters(core: EngineCore, adapters: list[Adapter]) -> set[int]:
-    return set().union(*ask_ranks(core.model_executor, _ranks.read_adapters, adapters))
+    return _common_adapters(core, ask_ranks(core.model_executor, _ranks.read_adapters, adapters))
+
+
+def _common_adapters(core: EngineCore, by_rank: list[set[int]]) -> set[int]:
+    """The ranks can evict different adapters. All then drop those, because one that read new files alone would mix two versions."""
+    common = set.intersection(*by_rank)
+    if any(ids != common for ids in by_rank):
+        ask_ranks(core.model_executor, _ranks.keep_adapters, common)
+    return common
 
 
 def _retire_adapter(core: EngineCore, name: str) -> None:
