@@ -22,7 +22,7 @@ from real_vllm.mp_fixture import HEARTBEATS_PER_ENGINE, RECONNECTED, MPFixture
 from real_vllm.mp_fronts import DROP, REJECT, RESET, Proxy, Service
 from real_vllm.mp_recipe import NODES, Node, Recipe
 from real_vllm.mp_restarts import HOLDING, L1_CHUNKS, turnover_prompts
-from real_vllm.outputs import HIT, OUTPUT_TOKENS, SUFFIX, Engine, OutputChecker, Prompt, eventually, must_fail, reset_prefix_cache
+from real_vllm.outputs import HIT, SUFFIX, Engine, OutputChecker, Prompt, eventually, expect, must_fail, reset_prefix_cache
 from real_vllm.variants import Variants
 
 STEPS = "zmq", "grpc", "ranks", "window", "hybrid", "proxy-zmq", "proxy-grpc"
@@ -67,10 +67,9 @@ class MPConnectionsTest:
         self._proxy = Proxy(NODE.host)
         self._server_flags: dict[Node, Sequence[str]] = {NODE: ()}
         self._fixture = MPFixture(launcher, model, server_flags=self._server_flags)
+        self._fixture.has_coordinator = False  # It has no part in a transfer.
 
     def run(self, steps: Sequence[str]) -> None:
-        self._fixture.start(L1_CHUNKS, engines=[])
-        self._fixture.kill_servers(NODES)
         for step in steps:
             faults: list[Callable[[Front], None]] = [self.frozen_during_store, self.frozen_during_load, self.killed]
             fronts: list[Front] = [self._proxy] * len(faults)
@@ -148,7 +147,6 @@ class MPConnectionsTest:
         fixture.wait_engine(NODE)
         self._others = turnover_prompts(self._outputs, ENGINE)
         self._busy = self._outputs.store(ENGINE, "busy", chunks=1)
-        self._longest = self._outputs.cold(ENGINE, "longest", self._outputs.random_tokens(MAX_MODEL_TOKENS - OUTPUT_TOKENS))
         yield
         fixture.stop_engine(NODE)
         fixture.kill_servers([NODE])
@@ -163,7 +161,7 @@ class MPConnectionsTest:
         self._wait_all_blocks_free()
         reset_prefix_cache(ENGINE)
         earlier = self._log()
-        with ThreadPoolExecutor(2) as pool:
+        with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
             with self._fixture.server_switches.enabled("freeze"):
                 caught = pool.submit(outputs.check_with_fields, ENGINE, prompt, {})
                 server = int(wait_until("the server freezes", lambda: self._frozen.exists() and self._frozen.read_text(), 100))
@@ -173,13 +171,14 @@ class MPConnectionsTest:
                 for number in signals:
                     os.kill(server, number)
                 caught.result()
-                longest = pool.submit(outputs.check_while_busy, ENGINE, self._longest)  # It may not fit, but must hold up no other.
+                # This prompt may not fit, but must hold up no other.
+                longest = stack.enter_context(traffic.open_request(ENGINE, outputs.random_tokens(MAX_MODEL_TOKENS - 1)))
                 held = wait_until("the engine logs its held blocks", lambda: re.search(HOLDING, self._log()[len(earlier):]), 100)
                 for other in self._others:
                     outputs.check_with_fields(ENGINE, other, {})
             print(f"    it {held[0]}, and has answered all prompts that fit after {time.monotonic() - began:.0f} s", flush=True)
             yield server
-            longest.result()
+            expect("whether the longest prompt is answered", longest.getresponse().read().rstrip().endswith(b"[DONE]"), True)
         self._wait_all_blocks_free()
         for other in reversed(self._others):
             outputs.check_with_fields(ENGINE, other, {})

@@ -93,12 +93,16 @@ class MPFixture:
         self._routers: dict[int, Process] = {}  # by port
         self.cluster = Replicas(launcher.installation.kvctrld, self._recipe, self._run_dir)
         self.probes: dict[Node, MPProbes] = {}
+        for node in NODES:
+            os.makedirs(self._engine_dir(node), exist_ok=True)
+            self.probes[node] = MPProbes(self._engine_dir(node))
         self.server_switches = Switches(self._run_dir)
         self.is_supported_pair = not launcher.installation.user_supplied
         self.lmcache_version = release.numbers(launcher.installation.versions["lmcache"])
         self.model = model
         self.p2p = False
         self.shares_disk = False
+        self.has_coordinator = True
 
     def start(self, l1_chunks: int, p2p: bool = False, engines: Sequence[Node] = NODES) -> None:
         """Starts the replicas, HAProxy, both MP servers and the given engines."""
@@ -107,9 +111,6 @@ class MPFixture:
         proxy = self._launcher.start("haproxy", self._recipe.proxy(self._launcher.installation.haproxy))
         wait_until("HAProxy forwards requests", lambda: is_healthy(f"{COORDINATOR_URL}/healthz"), 60, proxy)
         self.start_servers(NODES, l1_chunks)
-        for node in NODES:
-            os.mkdir(self._engine_dir(node))
-            self.probes[node] = MPProbes(self._engine_dir(node))
         for node in engines:
             self.launch_engine(node, self.model, *self._engine_flags)
         for node in engines:
@@ -162,7 +163,7 @@ class MPFixture:
 
     def start_servers(self, nodes: Sequence[Node], l1_chunks: int) -> None:
         for node in nodes:
-            command = [*self._recipe.mp_server(node, l1_chunks, self.p2p, self.shares_disk), *self._server_flags.get(node, ())]
+            command = [*self._recipe.mp_server(node, l1_chunks, self.p2p, self.shares_disk, self.has_coordinator), *self._server_flags.get(node, ())]
             self._servers[node] = self._launcher.start(node.server_id, command)
         for node in nodes:
             wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")

@@ -86,13 +86,15 @@ class Recipe:
     def proxy(self, haproxy: str) -> list[str]:
         return self._page.command("env FRONT_", {"haproxy -f deploy/": f"{shlex.quote(haproxy)} -f {shlex.quote(ROOT)}/deploy/"})
 
-    def mp_server(self, node: Node, l1_chunks: int, p2p: bool, shares_disk: bool = False) -> list[str]:
+    def mp_server(self, node: Node, l1_chunks: int, p2p: bool, shares_disk: bool = False, has_coordinator: bool = True) -> list[str]:
         command = self._page.command("lmcache server --instance-id", {
             "mp-1": node.server_id,
             "10.0.0.5": node.host,
             "--l1-size-gb 60": f"--l1-size-gb {self._model.gib(l1_chunks)}",
             "/var/cache/lmcache": node.l2_dir,
         })
+        if not has_coordinator:
+            del command[command.index("--coordinator-advertise-ip"):]
         if shares_disk:
             position = command.index("--l2-adapter") + 1
             command[position] = json.dumps(json.loads(command[position]) | {"base_path": NODES[0].l2_dir, "shared": True})
