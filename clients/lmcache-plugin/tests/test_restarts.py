@@ -195,6 +195,11 @@ class SuccessionTest(VolumeTest):
         a.stop()
         self.assertEqual((self.volume.start("b").chunks(), new.chunks()), ("2", "1"))
 
+    def test_it_does_not_wait_if_its_namesake_had_other_weights(self):
+        self.volume.leave("a", "1")
+        self.volume.start("b", weights="new").store("2")
+        self.assertEqual(self.volume.start("a", weights="new").keeper.recovery, "")
+
     def test_a_neighbor_leaves_a_restarting_engine_alone(self):
         a, b = self.volume.start("a"), self.volume.start("b")
         a.store("1")

@@ -30,6 +30,8 @@ def choose(own: Owner, neighbors: list[Neighbor], earlier: Container[str]) -> li
         absorbed = {name for each in candidates for name in each.owner.predecessors}
         if latest := next((each for each in candidates if each.name not in absorbed), None):
             return _lineage(latest, free)
+    if any(each.has_exited and each.owner.instance == own.instance for each in free):
+        return []  # The engine has restarted with other weights or settings, so it replaces none of those that are running.
     may_exit = any(not each.has_exited and each.name in earlier and each.owner.run and each.owner.identity in ("", own.identity) for each in free)
     return None if may_exit else []
 
