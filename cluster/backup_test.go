@@ -79,6 +79,8 @@ func (c *simCluster) wantInstances(want int) {
 
 // TestReplaceState_IsAtomic tests that a damaged backup changes nothing, and that an intact one replaces the state of
 // every replica, even if a follower restarts and the leader crashes during the upload.
+//
+//test:race nightly
 func TestReplaceState_IsAtomic(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c, backup := startWithBackup(t)
@@ -113,6 +115,8 @@ func TestReplaceState_IsAtomic(t *testing.T) {
 
 // TestReplaceState_AbandonedUploadTimesOut tests that an upload blocks snapshots and other uploads only until the
 // leader aborts it for lack of progress.
+//
+//test:race nightly
 func TestReplaceState_AbandonedUploadTimesOut(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c, backup := startWithBackup(t)

@@ -41,6 +41,8 @@ func crashOnWrite(victim, writer *simReplica, file string) <-chan struct{} {
 }
 
 // TestBootstrap_AnyStartOrder tests that three empty replicas form one cluster, in whatever order they start.
+//
+//test:race nightly
 func TestBootstrap_AnyStartOrder(t *testing.T) {
 	for _, order := range [][]string{
 		{"n1", "n2", "n3"}, {"n1", "n3", "n2"}, {"n2", "n1", "n3"}, {"n2", "n3", "n1"}, {"n3", "n1", "n2"},

@@ -84,6 +84,8 @@ func TestSubmit_SameOnEveryReplica(t *testing.T) {
 
 // TestSubmit_ExactlyOnceAcrossTransfers tests that batches that are submitted over TCP, and retried while leadership
 // moves, are applied exactly once and in order.
+//
+//test:race nightly
 func TestSubmit_ExactlyOnceAcrossTransfers(t *testing.T) {
 	t.Parallel()
 	c := startRealCluster(t, realOptions{})

@@ -133,6 +133,8 @@ func TestJoin_AdvisesAllSettingsIfTheClusterNeedsAToken(t *testing.T) {
 }
 
 // TestJoin_RejectsAReplicaWithoutAuthentication tests each way in which such a replica could become a member.
+//
+//test:race nightly
 func TestJoin_RejectsAReplicaWithoutAuthentication(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newSim(t, simOptions{fakeFSM: true})

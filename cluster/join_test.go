@@ -345,6 +345,8 @@ func TestJoin_UncommittedAdditionIsLost(t *testing.T) {
 
 // TestMembership_RandomChanges tests that after random joins, removals, crashes and link failures, the removed replicas
 // have stopped, and the others form one cluster that has every acknowledged write.
+//
+//test:race nightly
 func TestMembership_RandomChanges(t *testing.T) {
 	forEachSeed(t, seeds{quick: 1, long: 2}, func(t *testing.T, seed uint64) {
 		c := newSim(t, simOptions{fakeFSM: true, seed: seed, peerFaultsOnly: true})

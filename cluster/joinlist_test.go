@@ -140,6 +140,8 @@ func TestJoinList_ReportsForeignClusters(t *testing.T) {
 
 // TestJoinList_NoWarningOnOrdinaryRestart tests that a member that restarts with its original settings logs nothing
 // about --join.
+//
+//test:race nightly
 func TestJoinList_NoWarningOnOrdinaryRestart(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newSim(t, simOptions{fakeFSM: true})

@@ -46,6 +46,8 @@ func writePeersFile(t *testing.T, dir, text string) {
 
 // TestRecovery_OneOfThree tests that peers.json turns a sole survivor into a single-node cluster with the same state
 // and cluster ID, which new replicas can join. The file is used only once.
+//
+//test:race nightly
 func TestRecovery_OneOfThree(t *testing.T) {
 	for _, store := range []string{LogStoreBolt, LogStoreWAL} {
 		t.Run(store, func(t *testing.T) {

@@ -26,6 +26,8 @@ import (
 //   - The cycle's purge is verified, unless reports were lost. Nothing of its tenant is left, and others lose nothing.
 //
 // sim_safety_test.go has the faults.
+//
+//test:tier nightly
 func TestSim_Everything(t *testing.T) {
 	gcPercent := debug.SetGCPercent(800)
 	var runs, verified atomic.Int64

@@ -38,7 +38,7 @@ import (
 //	go test -run TestSim_Jobs ./cluster -sim.runs 500
 //	go test -run TestSim_Jobs ./cluster -sim.seed 7 -count 20
 //
-//test:tier gate
+//test:tier nightly
 func TestSim_Jobs(t *testing.T) {
 	// The live heap is small, so the default setting would collect garbage far too often.
 	gcPercent := debug.SetGCPercent(800)

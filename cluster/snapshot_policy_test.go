@@ -62,6 +62,8 @@ func TestSnapshotPolicy_WaitsForHalfTheStateSize(t *testing.T) {
 
 // TestSnapshotPolicy_BoundsWriteAmplification tests that snapshots write at most twice as many bytes as the log, and
 // still compact it. It models 10 million keys and an hour of 500 small entries per second, at 1/64 scale.
+//
+//test:race nightly
 func TestSnapshotPolicy_BoundsWriteAmplification(t *testing.T) {
 	skipManyTimersUnderRace(t)
 	inVirtualTime(t, func(t *testing.T) {

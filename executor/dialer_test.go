@@ -110,6 +110,8 @@ func TestDo_FrozenWorkerIsKilled(t *testing.T) {
 }
 
 // Commands to dead workers fail fast, so they do not exhaust the sockets that a live worker needs.
+//
+//test:race nightly
 func TestDo_ManyDeadWorkers(t *testing.T) {
 	f := newFixture(t, Options{Deadline: time.Minute})
 	const dead = 1000
@@ -161,6 +163,8 @@ func TestDo_RecoversFromLostReply(t *testing.T) {
 }
 
 // Requests that wait for hung workers take neither threads nor the sockets that a healthy worker needs.
+//
+//test:race nightly
 func TestDialer_ManyHungRequests(t *testing.T) {
 	const hungRequests = 1100 // more than libzmq's default context holds
 	if socketLimit() <= hungRequests {

@@ -31,6 +31,7 @@ func runSeed(t *testing.T, seed uint64) (s *simulation) {
 	return s
 }
 
+//test:tier gate
 func TestSimulation_Seeds(t *testing.T) {
 	if *replayFlag != 0 {
 		s := runSeed(t, *replayFlag)

@@ -509,7 +509,7 @@ func TestForward_QueuedCommandSurvivesAnElection(t *testing.T) {
 
 // A command that gets no connection to the leader in half of its time is refused, instead of expiring unsent.
 //
-//test:tier gate
+//test:tier nightly
 func TestForward_ConnectionsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t, 2)

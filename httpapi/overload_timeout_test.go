@@ -67,6 +67,7 @@ func wantAllSucceed(t *testing.T, n int, responses chan *httptest.ResponseRecord
 // floodedCommand is how long a command takes in a flood. A replica tolerates the expiries of a much slower engine.
 const floodedCommand = 5 * time.Millisecond
 
+//test:tier nightly
 func TestOverload_LateCommandsAreRefusedEarly(t *testing.T) {
 	const perCommand, duration = floodedCommand, 500 * time.Millisecond
 	for _, timeout := range []time.Duration{250 * time.Millisecond, 500 * time.Millisecond} {
@@ -223,6 +224,7 @@ func (f *commandFleet) floodFor(t *testing.T, r *rig) (wait func() streamResult)
 	return wait
 }
 
+//test:tier nightly
 func TestOverload_ShortTimeoutsAffectNoOtherCommand(t *testing.T) {
 	for name, tt := range map[string]struct{ path, body string }{
 		"longer timeout":  {"/pin?timeout=2s", pinBody("a", "", 1)},
@@ -334,6 +336,8 @@ func testStall(t *testing.T, stall time.Duration) {
 }
 
 // The flood fills the engine's share, and most of its commands expire.
+//
+//test:tier nightly
 func TestOverload_OperatorPassesAFlood(t *testing.T) {
 	for name, tt := range map[string]struct{ floodPath, path, body, message string }{
 		"clear beside pins":       {"/pin", "/clear", `{"instance_id":"a","location":"cpu"}`, "ClearWorkerMsg"},

@@ -294,6 +294,8 @@ func testBodiesAreBounded(t *testing.T, transport func(*Options)) {
 }
 
 // TestQuick_OddRequests tests that unusual requests get the same responses and metrics on both servers.
+//
+//test:tier gate
 func TestQuick_OddRequests(t *testing.T) { withAndWithoutTLS(t, testOddRequests) }
 
 func testOddRequests(t *testing.T, transport func(*Options)) {

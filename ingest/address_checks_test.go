@@ -133,6 +133,8 @@ func TestAddressChecks_ReportAndRecover(t *testing.T) {
 }
 
 // A healthy fleet is checked once, and its rolling restart raises nothing, even for engines that stop before the check.
+//
+//test:race nightly
 func TestAddressChecks_RollingRestart(t *testing.T) {
 	runAddressChecks(t, func(f *checkFixture) {
 		const engines, batch = 1000, 250

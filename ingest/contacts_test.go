@@ -31,6 +31,8 @@ func TestContacts_IgnoreOverlongNames(t *testing.T) {
 
 // TestContacts_UnregisteredNamesAreDroppedFirst tests that a table full of unregistered names still accepts the
 // last-seen time of a registered worker.
+//
+//test:race nightly
 func TestContacts_UnregisteredNamesAreDroppedFirst(t *testing.T) {
 	ts := startServer(t, nil)
 	ts.register("i")

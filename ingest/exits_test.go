@@ -143,6 +143,8 @@ func (f *expiryFleet) wantAfter(d time.Duration, want ...string) {
 
 // TestExpiry tests that an engine expires if and only if it cannot be reached for the whole timeout, and the network is
 // not to blame. Each case begins with the engines a and b, which are healthy.
+//
+//test:race nightly
 func TestExpiry(t *testing.T) {
 	const (
 		almost = 5*time.Minute - 10*time.Second

@@ -21,6 +21,8 @@ import (
 // TestBatcher_ExactlyOnceInOrderOverLeaderChanges tests that the batchers of three replicas apply every operation once
 // and in order, while leaders change and proposals are lost, delayed or rejected. The registry would count a duplicate,
 // a reordering or a loss as a gap.
+//
+//test:tier gate
 func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 	for seed := range uint64(60) {
 		synctest.Test(t, func(t *testing.T) { runLeaderChanges(t, seed) })

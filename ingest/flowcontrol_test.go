@@ -107,6 +107,8 @@ func TestRouter_ResumesReadingBelowMaxPending(t *testing.T) {
 
 // TestRouter_ReadsAllRegistrationsWhileLogIsBlocked tests that the default limits let a large fleet register during an
 // outage. A registration that stayed in the socket would time out unnoticed.
+//
+//test:race nightly
 func TestRouter_ReadsAllRegistrationsWhileLogIsBlocked(t *testing.T) {
 	const workers = 5_000
 	ts := startServer(t, nil)

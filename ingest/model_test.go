@@ -55,6 +55,8 @@ type simulation struct {
 
 // TestModel tests that in random scenarios with faults, the registry always agrees with the reference model and the
 // replicas agree with each other. Once the faults end, the index must converge on the engines' real caches.
+//
+//test:race nightly
 func TestModel(t *testing.T) {
 	const stepsPerScenario = 200
 	scenarios := max(1, *modelSteps/stepsPerScenario)

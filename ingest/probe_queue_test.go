@@ -13,6 +13,8 @@ import (
 
 // TestProbes_NoticeEveryDeadEngine tests that 1,000 engines without heartbeats all rank behind a live one within two
 // minutes of their death, and that they delay neither the detection of a further death nor a recovery.
+//
+//test:tier gate
 func TestProbes_NoticeEveryDeadEngine(t *testing.T) {
 	for name, tt := range map[string]struct {
 		dead     probeFunc

@@ -310,6 +310,8 @@ func TestServer_FullSyncBatchLargerThanARecord(t *testing.T) {
 
 // TestServer_LargeMessageIsSplitOverEntries tests that a message that exceeds a log entry is split without causing a
 // gap.
+//
+//test:race nightly
 func TestServer_LargeMessageIsSplitOverEntries(t *testing.T) {
 	ts := startServer(t, nil)
 	ts.register("i")

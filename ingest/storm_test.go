@@ -28,6 +28,8 @@ const (
 
 // TestStorm tests that the server copes when a whole fleet needs a full sync at once, and when it then restarts at
 // once. Other workers' events must still be applied, memory must stay bounded, and the index must end up exact.
+//
+//test:race nightly
 func TestStorm(t *testing.T) {
 	engines := 250
 	if testutil.Long() {

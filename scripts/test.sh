@@ -50,7 +50,7 @@ export LONG_TESTS=
 # Without the tag nosim, go test compiles the coordinator again for the cluster simulations that use it.
 case $tier$race in
 basic) run=basic_tier flags="-tags nosim $flags" ;;
-gate-race) run=slower_tier flags="-tags nosim $flags" ;;
+gate-race) run=slower_tier flags="-tags nosim -gcflags=all=-dwarf=false $flags" ;;
 gate | nightly-race) run=slower_tier ;;
 nightly) run=slower_tier LONG_TESTS=1 ;;
 *)

@@ -11,6 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
+//test:tier gate
 func TestOverload_FollowerRefusesForHungServerWithoutDecoding(t *testing.T) {
 	for _, tt := range []struct {
 		path        string

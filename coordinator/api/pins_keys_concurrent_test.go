@@ -13,6 +13,8 @@ import (
 )
 
 // The release of a prompt's last chunk briefly changes the counts of the chunks before it, which others share.
+//
+//test:tier gate
 func TestKeys_ConcurrentReleasesInPartsLeaveNoPin(t *testing.T) {
 	withCluster(t, replicas{}, 3, func(t *testing.T, c *replicas) {
 		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)

@@ -199,6 +199,7 @@ func (c *crashScenario) snapshot(keep int) {
 	c.store.Prune()
 }
 
+//test:tier gate
 func TestCrashAtAnyStepLosesNoTokenIDs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &crashScenario{t: t, random: seeded(), dir: t.TempDir(), snapshots: map[string]int{},

@@ -263,6 +263,8 @@ func selectors(expr string) (found []seriesSelector) {
 
 // TestAlerts_FireAndStayQuiet runs the cases in deploy/alerts_test.yml, and checks that they are complete. The first
 // case is a healthy cluster, which must have the metrics of every alert. Each alert must fire in one of the others.
+//
+//test:tier nightly
 func TestAlerts_FireAndStayQuiet(t *testing.T) {
 	t.Parallel()
 	root, err := moduleRoot()

@@ -13,6 +13,7 @@ func messagesOf(c Config, err error) string {
 	return strings.Join(c.Warnings, "\n")
 }
 
+//test:tier gate
 func TestBlank_EverySettingIsReportedFromEverySource(t *testing.T) {
 	for _, sc := range []Command{Serve, Coordinator} {
 		for _, o := range sc.Options {
