@@ -95,7 +95,7 @@ class RestartTimesTest:
         """Returns an engine that is about to adopt this many chunks. They have one token each, because the size of a file does not matter."""
         fixture = self._fixture
         sys.path.append(self._launcher.installation.plugin_path)
-        from kvctrl_lmcache._restarts import _durable, _journal
+        from kvctrl_lmcache._restarts import _durable, _journal  # type: ignore[import-not-found]
 
         _, [template, *_] = fixture.store(engine, "template")
         fixture.wait_durable([template])
