@@ -70,11 +70,16 @@ class TrackerTest(unittest.TestCase):
 
 
 class StoresTest(unittest.TestCase):
+    def test_nothing_is_sent_to_a_server_that_the_scheduler_has_given_up(self) -> None:
+        tracker = SimpleNamespace(kvctrl_request=SimpleNamespace(lora_request=None), kvctrl_servers=SimpleNamespace(is_healthy=False))
+        self.assertIsNone(_mp_connector.get_store_metadata(mock.Mock(), tracker))
+        self.assertEqual(_mp_connector.get_unfull_stores(mock.Mock(return_value=[(object(), [])]), tracker), [])
+
     def test_whole_and_partial_chunks_follow_the_same_rules(self) -> None:
         for blocks, has_states, is_stale, is_stored in (([1, 2], False, False, True), ([0, 2], False, False, False),
                                                         ([0, 2], True, False, True), ([1, 2], False, True, False)):
             request = SimpleNamespace(lora_request=None, **({"kvctrl_is_stale": True} if is_stale else {}))
-            tracker = SimpleNamespace(kvctrl_request=request, kvctrl_has_states=has_states)
+            tracker = SimpleNamespace(kvctrl_request=request, kvctrl_has_states=has_states, kvctrl_servers=SimpleNamespace(is_healthy=True))
             store = SimpleNamespace(op=SimpleNamespace(block_ids=[blocks]))
             self.assertIs(_mp_connector.get_store_metadata(mock.Mock(return_value=store), tracker), store if is_stored else None)
             self.assertEqual(_mp_connector.get_unfull_stores(mock.Mock(return_value=[(store, [])]), tracker), [(store, [])] * is_stored)

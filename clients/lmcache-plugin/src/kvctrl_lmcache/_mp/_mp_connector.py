@@ -11,7 +11,7 @@ from contextvars import ContextVar
 
 from .. import _request_fields
 from .._cache import _lookups
-from .._lmcache import CacheLayout, LayerSpec, MPConnector, MPStore, MPTracker, Request, Scheduler, TransferReports
+from .._lmcache import CacheLayout, LayerSpec, MPConnector, MPSchedulerAdapter, MPStore, MPTracker, Request, Scheduler, TransferReports
 from .._refusals import refuse
 from .._sharing import _generations, _rules, _scope
 
@@ -73,7 +73,7 @@ def get_or_create_request_tracker(original: Callable[..., MPTracker], connector:
     if mask:  # The connector hashes this list in place of the request's first tokens.
         tracker.mm_adjusted_prompt_ids = list(_scope.masked(tracker.mm_adjusted_prompt_ids or request.all_token_ids[:len(mask)], mask))
     model = connector._vllm_config.model_config
-    tracker.kvctrl_request = request
+    tracker.kvctrl_request, tracker.kvctrl_servers = request, connector.scheduler_adapter
     tracker.kvctrl_has_states = model.is_hybrid or model.is_attention_free
     return tracker
 
@@ -88,14 +88,23 @@ def get_store_metadata(original: Callable[..., MPStore | None], tracker: MPTrack
     if _generations.is_stale(tracker.kvctrl_request):
         return None
     store = original(tracker, *args, **kwargs)
-    return None if store is None or _reads_dropped_blocks(tracker, store) else store
+    return store if store is not None and _may_send(tracker, store) else None
 
 
 def get_unfull_stores(original: Callable[..., list[tuple[MPStore, object]]], tracker: MPTracker, *args: object,
                       **kwargs: object) -> list[tuple[MPStore, object]]:
     if _generations.is_stale(tracker.kvctrl_request):
         return []
-    return [(store, states) for store, states in original(tracker, *args, **kwargs) if not _reads_dropped_blocks(tracker, store)]
+    return [(store, states) for store, states in original(tracker, *args, **kwargs) if _may_send(tracker, store)]
+
+
+def _may_send(tracker: MPTracker, store: MPStore) -> bool:
+    """Once the scheduler has given a frozen server up, lookups no longer hold requests back, but a rank can take another 10 s to notice.
+
+    It would send the server the stores of all new requests until then, and their blocks would be held.
+    """
+    servers: MPSchedulerAdapter = tracker.kvctrl_servers
+    return servers.is_healthy and not _reads_dropped_blocks(tracker, store)
 
 
 def _reads_dropped_blocks(tracker: MPTracker, store: MPStore) -> bool:
