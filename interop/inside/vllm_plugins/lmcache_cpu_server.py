@@ -11,6 +11,7 @@ import ctypes
 import functools
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from typing import Any
 import torch
 from lmcache_cpu_connector import load_kernel
 
+FREEZING = threading.Lock()  # The thread of a second rank would empty the file frozen just before the process stops.
 SHAPE_FIELDS = "kv_size", "nl", "nb", "bs", "nh", "hs", "element_size", "block_stride_elems"  # of PageBufferShapeDesc, in its order
 
 
@@ -34,9 +36,10 @@ def multi_layer_block_kv_transfer(layers: torch.Tensor, chunks: list[int], block
     assert all(tensor.is_contiguous() and tensor.dtype == torch.int64 for tensor in (layers, blocks))
     while Path("hold-copies").exists():
         time.sleep(0.02)
-    if Path("freeze").exists():
-        Path("frozen").write_text(str(os.getpid()))
-        signal.raise_signal(signal.SIGSTOP)
+    with FREEZING:
+        if Path("freeze").exists():
+            Path("frozen").write_text(str(os.getpid()))
+            signal.raise_signal(signal.SIGSTOP)
     transfer = kernel()
     chunk_addresses = (ctypes.c_void_p * len(chunks))(*chunks)
     shape_values = [getattr(shape, name) for name in SHAPE_FIELDS]
