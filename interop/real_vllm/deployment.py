@@ -161,7 +161,9 @@ class DeploymentTest:
         eventually("indexed chunks", self._indexed_chunks, want)
 
     def _indexed_chunks(self) -> int:
-        return sum(engine["key_count"] for engine in self._kvctrld("instances")["instances"])
+        """Counts those in memory, and not their copies on the disks."""
+        locations = (each for engine in self._kvctrld("instances")["instances"] for worker in engine["workers"] for each in worker["locations"])
+        return sum(each["key_count"] for each in locations if each["location"] == "LocalCPUBackend")
 
     def _next_turn(self, conversation: Conversation, machine: int, tokens: int = CHUNK_TOKENS) -> Any:
         """Adds a message to a conversation, and returns the response."""

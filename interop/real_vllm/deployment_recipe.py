@@ -32,7 +32,9 @@ def cluster() -> list[Block]:
 
 
 def lmcache_yaml(instance: str, model: Model) -> str:
-    return Page(PAGE).block("enable_controller:", {"vllm-a": instance, "size: 160": f"size: {model.gib(CPU_CACHE_CHUNKS)}"})
+    page = Page(PAGE)
+    basics = page.block("enable_controller:", {"vllm-a": instance, "size: 160": f"size: {model.gib(CPU_CACHE_CHUNKS)}"})
+    return basics + page.block("local_disk:", {"size: 500": "size: 1"})
 
 
 def engine(model: Model) -> str:
