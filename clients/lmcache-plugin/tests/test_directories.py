@@ -100,7 +100,7 @@ class DirectoriesTest(unittest.TestCase):
         for name, size, period in ("regularly", 0, 0.01), ("at once if the disk needs the room", 1 << 80, 3600):
             sweeps: queue.Queue[str] = queue.Queue()
             disk: Any = mock.Mock(path=str(self.root), max_cache_size=size)
-            with self.subTest(name), mock.patch.multiple(_directories, sweep=sweeps.put, SWEEP_SECONDS=period):
+            with self.subTest(name), mock.patch.multiple(_directories, sweep=lambda path, _, put=sweeps.put: put(path), SWEEP_SECONDS=period):
                 _directories.create_disk(mock.Mock(), lambda _: None, disk)
                 self.assertEqual(sweeps.get(timeout=300), disk.path)
                 shutil.rmtree(disk.path)  # An operator makes room.

@@ -83,6 +83,10 @@ class ResetTest(unittest.TestCase):
         with self.assertLogs("kvctrl_lmcache", "ERROR"):
             self.assertFalse(core.reset(False, True))
 
+    def test_program_can_replace_the_weights_before_its_first_request_without_a_reset(self) -> None:
+        self.assertEqual(run(Core(), "embed update request"), EMPTIED_AND_RENAMED)
+        self.assertEqual(run(Core(is_checksum_complete=False), "embed request"), KEPT)
+
     def test_incomplete_checksum_is_trusted_only_if_nobody_could_change_the_weights(self) -> None:
         self.assertEqual(run(Core(is_checksum_complete=False), "sleep wake request"), KEPT)
         for steps in "call-restore request", "embed pause":

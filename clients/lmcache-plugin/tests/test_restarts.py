@@ -1,5 +1,6 @@
 """Tests which chunks and pins a restarted engine gets back."""
 
+import errno
 import gc
 import os
 import unittest
@@ -7,7 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 from fake_volume import CHUNK_BYTES, Volume, overwrite
-from kvctrl_lmcache._cache import _directories
+from kvctrl_lmcache._cache import _directories, _disk
 from kvctrl_lmcache._reports import _message
 from kvctrl_lmcache._restarts import _journal, _keeper, _leftovers, _owners
 
@@ -217,7 +218,10 @@ class SuccessionTest(VolumeTest):
         rank = self.volume.start("c", weights="new")
         self.sweep_after(rank, 0)
         self.assertEqual((kept.exists(), unidentified.exists()), (True, False))
-        self.sweep_after(rank, _leftovers.KEEP_SECONDS + 1)
+        os.utime(kept / _leftovers.MARK, (0, 0))
+        _leftovers.sweep(rank.disk.path, is_starting=True)
+        self.assertTrue(kept.exists())
+        self.sweep_after(rank, 0)
         self.assertFalse(kept.exists())
 
     def test_another_users_directory_is_not_adopted(self):
@@ -312,6 +316,22 @@ class PinsTest(VolumeTest):
                 self.assertEqual(set(rank.pins()), want)
                 self.volume.wipe()
 
+    def test_commands_cover_an_earlier_run_with_another_id_and_other_weights(self):
+        self.leave_pins()
+        rank = self.volume.start("b", weights="new")
+        rank.command("ac", ";unpin")
+        rank.delete("b")
+        rank.stop()
+        rank = self.volume.start("c")
+        self.assertEqual((rank.pins(), sorted(rank.contents())), ({"ab": (1, None)}, list("acdef")))
+
+    def test_an_engine_that_keeps_no_disk_disowns_its_earlier_runs(self):
+        self.leave_pins()
+        with mock.patch.dict(os.environ, KVCTRL_KEEP_DISK="0"):
+            _disk.create_disk(lambda _: None, disk := mock.Mock(path=str(self.volume.root), max_cache_size=0, instance_id="a"))
+        _directories._close(_directories.claim_of(disk)._lock)
+        self.assertEqual(self.volume.start("a").contents(), {})
+
     def test_a_newer_pin_stays(self):
         self.leave_pins()
         [rank] = self.volume.launch("a")
@@ -331,6 +351,17 @@ class RoomTest(VolumeTest):
             rank.store("bcdefghijkl")
         self.assertEqual((rank.chunks(), list(rank.pins())), ("hijkl", ["a"]))
         self.assertEqual((rank.disk.current_cache_size, rank.disk.usage), (6 * CHUNK_BYTES, 6 * CHUNK_BYTES))
+
+    def test_evictions_that_free_no_room_stop(self):
+        rank = self.volume.start("a")
+        rank.store("abcdefghijklmnop")
+        rank.step()
+        self.volume.capacity = 0
+        with mock.patch.object(_journal.Journal, "write", side_effect=OSError(errno.ENOSPC, "full")), self.assertLogs(LOG, "WARNING"):
+            rank.store("xyz")
+            for _ in range(200):
+                rank.step()
+        self.assertEqual(rank.chunks(), "ghijklmnop")
 
     def test_the_room_comes_from_what_matters_least(self):
         rank = self.volume.start("b", weights="new")

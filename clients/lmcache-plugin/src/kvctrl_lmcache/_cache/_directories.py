@@ -10,16 +10,19 @@ import logging
 import os
 import shutil
 import threading
+import time
 import uuid
 from collections.abc import Callable
 from weakref import WeakKeyDictionary
 
 from .._lmcache import DiskBackend
-from .._restarts._leftovers import Room, sweep
+from .._restarts import _setting
+from .._restarts._leftovers import Room, disown, sweep
 from . import _locks
 from ._failed_writes import FailedWrites
 
 SWEEP_SECONDS = 60.0  # In a rolling update, the old engine exits after the new one has started.
+START_SECONDS = 600.0  # for the engines on a machine to identify their weights
 RENEW_SECONDS = 60.0
 NO_ROOM = errno.ENOSPC, errno.EDQUOT
 DIRECTORY_BYTES = 1 << 20  # the room that is freed for a new directory
@@ -33,6 +36,7 @@ class Claim:
     def __init__(self, path: str) -> None:
         self.path = path
         self.room = Room(path)
+        self.evicts_again = 0.0  # the time from which a full volume makes the rank evict
         self.failed_writes = FailedWrites(os.path.dirname(path))
         self.before_release: Callable[[], None] = lambda: None
         self.is_released = threading.Event()
@@ -69,10 +73,11 @@ class Claim:
         _close(self._lock)
 
     def sweep_others(self, needs_room: bool) -> None:
+        started = time.monotonic()
         if needs_room:
-            sweep(self.path)
+            sweep(self.path, True)
         while not self.is_released.wait(SWEEP_SECONDS):
-            sweep(self.path)
+            sweep(self.path, time.monotonic() - started < START_SECONDS)
 
 
 _claims: WeakKeyDictionary[DiskBackend, Claim] = WeakKeyDictionary()
@@ -89,6 +94,8 @@ def create_disk(forget: Callable[[DiskBackend], None], original: Callable[..., N
             raise
         _logger.warning("kvctrl-lmcache: %s is full, so this rank stores nothing there until it has room", root)
     disk.path, _claims[disk] = claim.path, claim
+    if not _setting.is_enabled():
+        disown(claim.path, disk.instance_id)
     needs_room = shutil.disk_usage(root).free < disk.max_cache_size
     threading.Thread(target=claim.keep, args=(lambda: forget(disk),), name="kvctrl-disk", daemon=True).start()
     threading.Thread(target=claim.sweep_others, args=(needs_room,), name="kvctrl-disk", daemon=True).start()

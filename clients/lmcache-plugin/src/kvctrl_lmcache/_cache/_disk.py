@@ -2,11 +2,13 @@
 
 import contextlib
 import os
+import time
 from collections.abc import Callable, Iterable, Sized
 
 from .._lmcache import DiskBackend, Entry, Key
 from . import _cpu, _directories, _pins, _trash
 
+FUTILE_SECONDS = 30.0  # without evictions, after those that have freed no room, as on a volume with snapshots
 WRITE_ATTEMPTS = 4  # on a full volume, where other writers can take the room that has been freed
 
 
@@ -88,13 +90,18 @@ def adopt(disk: DiskBackend, key: Key, size: int, may_evict: bool, add_file: Cal
 
 def with_room(disk: DiskBackend, size: int, write: Callable[[], None]) -> None:
     """Treats a full volume as a full cache. It frees twice the size, so that the next write does not have to fail first."""
-    for _ in range(WRITE_ATTEMPTS - 1):
+    claim = _directories.claim_of(disk)
+    for attempt in range(1, WRITE_ATTEMPTS + 1):
         try:
             return write()
         except OSError as error:
-            if error.errno not in _directories.NO_ROOM or not _free(disk, 2 * size):
+            if error.errno not in _directories.NO_ROOM or time.monotonic() < claim.evicts_again:
                 raise
-    write()
+            if attempt == WRITE_ATTEMPTS:
+                claim.evicts_again = time.monotonic() + FUTILE_SECONDS
+                raise
+            if not _free(disk, 2 * size):
+                raise
 
 
 def _free(disk: DiskBackend, size: int) -> bool:

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 
 from .._cache import _directories
 from .._lmcache import Engine, EventSender, Worker
-from .._restarts import _keeper
+from .._restarts import _keeper, _setting
 from . import _counting
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ def _describe_disk(engine: Engine) -> dict[str, object]:
     if keeper := _keeper.of(engine):
         fields |= {"persistent": keeper.is_persistent, "recovery": keeper.recovery,
                    "recovered_chunks": keeper.adoption.chunks, "recovered_pins": keeper.adoption.pins}
-    elif engine.metadata.engine_id is not None and _keeper.is_enabled():  # vLLM is still starting.
+    elif engine.metadata.engine_id is not None and _setting.is_enabled():  # vLLM is still starting.
         fields |= {"persistent": True, "recovery": _keeper.RECOVERING}
     return {"disk": fields}
 

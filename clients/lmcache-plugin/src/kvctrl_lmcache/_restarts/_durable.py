@@ -1,6 +1,7 @@
 """File operations whose effect survives a power cut."""
 
 import contextlib
+import errno
 import os
 import zlib
 from collections.abc import Iterable
@@ -29,6 +30,10 @@ def remove(path: str) -> bool:
         os.remove(path)
     except FileNotFoundError:
         return False
+    except OSError as error:
+        if error.errno == errno.EROFS and not os.path.lexists(path):  # A read-only volume does not look for the file.
+            return False
+        raise
     return True
 
 

@@ -19,7 +19,6 @@ from . import _durable, _journal, _leftovers, _owners, _saved_pins, _succession
 from ._adoption import BATCH_FILES, Adoption
 from ._recorder import RECORD_BYTES, ChunkRecorder, PinRecorder
 
-SETTING = "KVCTRL_KEEP_DISK"
 RECORD_SECONDS = 0.25  # between two batches of syncs
 PAUSE_SECONDS = 0.001  # between two batches of an adoption
 LOOK_SECONDS = 1.0  # between two looks for a predecessor that is still running
@@ -42,6 +41,7 @@ class Keeper:
         self._pins = PinRecorder(disk, _pins.of(engine, DISK)) if engine.lmcache_worker else None
         self._saving_pins = threading.Lock()
         self.adoption = Adoption(engine, disk, self._chunks, self._pins)
+        self._exited_before: set[str] = set()  # the names of the directories whose ranks had exited when this one started
         self._recovering = self._recover()
         self._due: dict[str, float] = {}  # when each task runs next
         self._closing = threading.Event()
@@ -127,6 +127,7 @@ class Keeper:
     def _recover(self) -> Iterator[float]:
         """Yields the time for which it has nothing to do."""
         earlier = _succession.with_chunks(self._disk.path)
+        self._exited_before = {each.name for each in _owners.survey(self._disk.path) if each.has_exited}
         while not self._origin.done():
             yield RECORD_SECONDS
         if not self._origin.result():
@@ -178,14 +179,18 @@ class Keeper:
         with self._saving_pins:
             self._pins.save()
             released = self._pins.take_released()
-            for each in _owners.survey(self._disk.path) if released else ():
-                if each.has_exited and self.has_preceded(each):
-                    names = list(_saved_pins.names(each.path)) if _pins.ALL in released else released
-                    if [name for name in names if _saved_pins.remove(each.path, name)]:
-                        _durable.sync(each.path)
+            for each in self.earlier_runs(_owners.survey(self._disk.path)) if released else ():
+                names = list(_saved_pins.names(each.path)) if _pins.ALL in released else released
+                if [name for name in names if _saved_pins.remove(each.path, name)]:
+                    _durable.sync(each.path)
 
-    def has_preceded(self, neighbor: _owners.Neighbor) -> bool:
-        return neighbor.owner.instance == self.owner.instance or neighbor.name in self.owner.predecessors
+    def earlier_runs(self, neighbors: list[_owners.Neighbor]) -> list[_owners.Neighbor]:
+        """Returns the exited ranks that may have been this engine's, under any ID and with any weights."""
+        taken = _owners.taken(neighbors, except_by=self.owner.run)
+        is_choosing = self.recovery == RECOVERING and not self.owner.predecessors
+        return [each for each in neighbors if each.has_exited and (
+            each.owner.instance == self.owner.instance or each.name in self.owner.predecessors
+            or (each.name not in taken and (is_choosing or each.name in self._exited_before)))]
 
     def suspend(self) -> None:
         """Takes away the directory's identity. When it returns, no later chunk can be taken for the work of the first weights."""
@@ -215,10 +220,6 @@ def _describe(engine: Engine, identity: _weights.Identity) -> dict[str, object]:
 
 
 _keepers: WeakKeyDictionary[DiskBackend, Keeper] = WeakKeyDictionary()
-
-
-def is_enabled() -> bool:
-    return os.environ.get(SETTING, "").lower() not in ("0", "false", "no", "off")
 
 
 def disk_of(engine: Engine) -> DiskBackend | None:
@@ -254,11 +255,9 @@ def leftovers_to_clear(engine: Engine, own: str) -> Iterator[tuple[str, set[int]
     """
     keeper, neighbors = of(engine), _owners.survey(own)
     taken = _owners.taken(neighbors, except_by=keeper.owner.run if keeper else "")
-    for each in neighbors:
-        if not each.has_exited:
-            continue
-        if not each.owner.identity or (keeper and keeper.has_preceded(each)):
+    earlier_runs = keeper.earlier_runs(neighbors) if keeper else [each for each in neighbors if each.name not in taken]
+    for each in (each for each in neighbors if each.has_exited):
+        if not each.owner.identity or each in earlier_runs:
             yield each.path, set()
         elif each.name not in taken:
-            may_adopt = keeper is not None and keeper.recovery == RECOVERING and not keeper.owner.predecessors
-            yield each.path, set() if may_adopt else _saved_pins.pinned_chunks(each.path)
+            yield each.path, _saved_pins.pinned_chunks(each.path)

@@ -16,20 +16,29 @@ KEEP_SECONDS = 3600.0  # how long a restart may take
 MARK = "abandoned"  # The time counts from this file's creation, so that it does not run out while a whole machine is down.
 LOW_SHARE = 0.2  # of a volume. The kubelet begins to evict pods when 10 or 15% are free.
 CHECK_SECONDS = 1.0
-LIST_SECONDS = 60.0
+PAUSE_SECONDS = 0.001  # between two slices of a journal, for the model's thread
 
 _logger = logging.getLogger(__package__)
 
 
-def sweep(own: str) -> None:
+def sweep(own: str, is_starting: bool = False) -> None:
+    """A rank that is starting leaves all that can be adopted, because the machine may have been down since they were marked."""
     now = _locks.renew_or_guess(own)
     for each in _owners.survey(own):
         with contextlib.suppress(OSError):  # It belongs to another user, or another rank has been faster.
-            if each.has_exited and (not each.owner.identity or _is_overdue(each.path, now)):
+            if each.has_exited and (not each.owner.identity or (_is_overdue(each.path, now) and not is_starting)):
                 for _ in remove(each.path):
                     pass
                 _logger.info("kvctrl-lmcache has deleted %s, because %s", each.path,
                              "no engine has adopted it in time" if each.owner.identity else _owners.UNIDENTIFIED)
+
+
+def disown(own: str, instance: str) -> None:
+    """Makes sure that no rank adopts the directories of an engine's earlier runs."""
+    for each in _owners.survey(own):
+        if each.has_exited and each.owner.instance == instance:
+            with contextlib.suppress(OSError):
+                _owners.erase(each.path)
 
 
 def postpone(directory: str) -> None:
@@ -63,7 +72,7 @@ class Room:
         self._own = own
         self._lock = threading.Lock()
         self._files: Iterator[str] = iter(())
-        self._listed = self._checked = -LIST_SECONDS
+        self._listed = self._checked = -CHECK_SECONDS
         self._growth = 0
 
     def free(self, size: int) -> int:
@@ -89,10 +98,9 @@ class Room:
                 self.free(growth)
 
     def _next_file(self) -> str | None:
-        age = time.monotonic() - self._listed
-        if age < LIST_SECONDS and (path := next(self._files, None)):
+        if path := next(self._files, None):
             return path
-        if age < CHECK_SECONDS:
+        if time.monotonic() - self._listed < CHECK_SECONDS:
             return None
         self._listed, self._files = time.monotonic(), _spare_files(self._own)
         return next(self._files, None)
@@ -110,6 +118,15 @@ def _spare_files(own: str) -> Iterator[str]:
                 continue
             entries, pinned = _journal.Entries(), _saved_pins.pinned_chunks(each.path)
             for _ in _journal.replay(each.path, entries):
-                pass
-            by_value = [entry.name for chunk in sorted(entries, key=pinned.__contains__) if (entry := _journal.decode(entries[chunk]))]
-            yield from (os.path.join(each.path, name) for name in [*names.difference(by_value), *by_value] if name in names)
+                time.sleep(PAUSE_SECONDS)
+            yield from (os.path.join(each.path, name) for name in names if _hash_in(name) not in entries)
+            for is_pinned in False, True:
+                listed = (_journal.decode(text) for chunk, text in entries.items() if (chunk in pinned) is is_pinned)
+                yield from (os.path.join(each.path, entry.name) for entry in listed if entry and entry.name in names)
+
+
+def _hash_in(name: str) -> int | None:
+    try:
+        return int(name.split("@")[3], 16)
+    except (IndexError, ValueError):
+        return None

@@ -28,6 +28,8 @@ class ChunkRecorder:
         self._disk = disk
         self._changes: dict[int, tuple[Key, Any, bool] | None] = {}  # the key, the file and whether it is new, in the order of use
         self._is_stopped = False
+        # Only new chunks are worth an eviction. Otherwise, an idle rank could evict in order to record its evictions.
+        self._has_new_lines = self._has_new_chunks = False  # since the last write, and since the last rewrite
         with disk.disk_lock:
             disk.dict.observer = self
 
@@ -46,6 +48,7 @@ class ChunkRecorder:
         if key in self._disk.dict:
             self._changes.pop(key.chunk_hash, None)
             self.journal.adopt(key.chunk_hash, entry)
+            self._has_new_lines = self._has_new_chunks = True
 
     def stop(self) -> None:
         """When it returns, the journal's file is no longer written."""
@@ -64,6 +67,7 @@ class ChunkRecorder:
                     self.journal.use(chunk)
                 elif change and (entry := self._sync(*change[:2])):
                     self.journal.add(chunk, entry.encode())
+                    self._has_new_lines = self._has_new_chunks = True
                 else:
                     self.journal.remove(chunk)
             try:
@@ -77,14 +81,16 @@ class ChunkRecorder:
         with self.lock:
             try:
                 if not self._is_stopped:
-                    _disk.with_room(self._disk, RECORD_BYTES, self.journal.write)
+                    size, self._has_new_lines = RECORD_BYTES if self._has_new_lines else 0, False
+                    _disk.with_room(self._disk, size, self.journal.write)
             finally:
                 self.journal.give_up()
 
     def compact(self) -> None:
         with self.lock:
             if not self._is_stopped and self.journal.needs_rewrite():
-                _disk.with_room(self._disk, self.journal.size(), self.journal.rewrite)
+                size, self._has_new_chunks = self.journal.size() if self._has_new_chunks else 0, False
+                _disk.with_room(self._disk, size, self.journal.rewrite)
 
     def _sync(self, key: Key, file: Any) -> _journal.Entry | None:
         """Returns None for a chunk that is in doubt, or that its hash and its tensors do not describe fully."""

@@ -17,7 +17,7 @@ from typing import Any
 from .. import _upstream
 from .._cache import _lookups
 from .._lmcache import VllmConfig
-from .._restarts import _keeper
+from .._restarts import _setting
 from . import _digests
 
 # With these values of --load-format, the weights come from the files that the loader lists, and from nowhere else.
@@ -81,7 +81,7 @@ def prepare_weights(original: Callable[..., Any], loader: Any, *args: object, **
         connector = _describe_connector(config)
         if MP_CONNECTOR.search(connector) or ("lmcache" in connector.lower() and _has_any(config, STORE_SETTINGS)):
             source.start()
-        elif "lmcache" in connector.lower() and _keeper.is_enabled() and _has_any(config, ("local_disk",)):
+        elif "lmcache" in connector.lower() and _setting.is_enabled() and _has_any(config, ("local_disk",)):
             source.start(BACKGROUND_SHARE)
     return result
 

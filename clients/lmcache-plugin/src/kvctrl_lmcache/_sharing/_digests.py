@@ -6,6 +6,7 @@ import math
 import os
 import re
 import tempfile
+import threading
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -15,6 +16,9 @@ from . import _weights
 MAX_THREADS = 16
 BUFFER_BYTES = 16 << 20  # A thread has to wait for the interpreter's lock twice per buffer.
 HUB_BLOB = re.compile(r".*/models--[^/]+/blobs/(?P<digest>[0-9a-f]{64})")
+
+_is_exiting = threading.Event()  # Python waits for a pool's threads before it exits, and the last hook to be registered runs first.
+threading._register_atexit(_is_exiting.set)  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True)
@@ -100,5 +104,7 @@ def _sha256(file: File) -> str:
     digest, buffer = hashlib.sha256(), memoryview(bytearray(min(BUFFER_BYTES, file.size + 1)))
     with open(file.path, "rb", buffering=0) as stream:
         while size := stream.readinto(buffer):
+            if _is_exiting.is_set():
+                raise OSError("the process is exiting")
             digest.update(buffer[:size])
     return digest.hexdigest()

@@ -7,7 +7,7 @@ from weakref import WeakSet
 from .._cache import _emptying
 from .._lmcache import OWN_BACKENDS, Adapter, Connector, Engine, RankWorker
 from .._mp import _names
-from .._restarts import _keeper
+from .._restarts import _keeper, _setting
 from . import _checkpoint, _checksum, _keys, _labels, _origins, _settings, _weights
 
 connectors: WeakSet[Connector] = WeakSet()  # the in-process ones of this process: the scheduler's, a rank's, or both
@@ -24,7 +24,7 @@ def shared_stores(_worker: RankWorker) -> list[str]:
 
 def keeps_disk(_worker: RankWorker) -> bool:
     engine = _storing_engine()
-    return engine is not None and _keeper.disk_of(engine) is not None and _keeper.is_enabled()
+    return engine is not None and _keeper.disk_of(engine) is not None and _setting.is_enabled()
 
 
 def keep_disk(worker: RankWorker, run: str, ranks: int, identity: _weights.Identity, known: str | _origins.Evidence) -> None:

@@ -53,6 +53,7 @@ def embed(original: Callable[..., None], client: EmbeddingClient, *args: object,
     executor = client.engine_core.model_executor
     if tracker := _trackers.get(executor):
         tracker.is_embedded = True
+        tracker.is_verified = False  # It needs no reset before its first request, although a disk or a store may have chunks.
 
 
 def collective_rpc(original: Callable[..., object], core: EngineCore, method: object, *args: object, **kwargs: object) -> object:
