@@ -32,7 +32,7 @@ class RestartsFixture(InProcessFixture):
         self.volume = self.home / f"volume-{name}"
 
     def start(self, instance: str, model: Model, *flags: str, yaml: str = "", variables: dict[str, str] | None = None,
-              switches: Iterable[str] = (), has_disk: bool = True) -> Engine:
+              switches: Iterable[str] = (), has_disk: bool = True, host: str = "127.0.0.1") -> Engine:
         self._starts += 1
         disk = Recipe().disk_yaml(str(self.volume)) if has_disk else ""
         run = self._start_engine(f"{instance}-run-{self._starts}", model, ["--served-model-name", SERVED_MODEL, *flags], disk=False,
@@ -40,7 +40,7 @@ class RestartsFixture(InProcessFixture):
         for switch in switches:
             (self.home / run.name / switch).touch()
         self._wait_started(run)
-        engine = Engine(instance, run.url)
+        engine = Engine(instance, run.url.replace("127.0.0.1", host))
         self._runs[engine] = run
         return engine
 

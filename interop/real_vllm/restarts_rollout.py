@@ -27,20 +27,26 @@ class RolloutTest:
 
     def run(self) -> None:
         fixture = self._fixture
-        engines = [fixture.start(f"vllm-old-{number}", self._model) for number in range(2)]
+        engines = [self._start("old", number) for number in range(2)]
         for number, document in enumerate(self._documents):
             self._ask(engines[number % 2].url, document)
         eventually("files", lambda: len(fixture.files()), DOCUMENTS * DOCUMENT_CHUNKS, PATIENCE_SECONDS)
         before = self._measure(engines)
+        expect("cached tokens before the rollout", before, DOCUMENTS * DOCUMENT_CHUNKS * CHUNK_TOKENS)
         for number, old in enumerate(engines):
             fixture.terminate(old)
-            engines[number] = fixture.start(f"vllm-new-{number}", self._model)
+            engines[number] = self._start("new", number)
             fixture.wait_listed(engines[number], DOCUMENTS * DOCUMENT_CHUNKS // 2, pins=0)
         after = self._measure(engines)
         print(f"    {after} cached tokens after the rollout, and {before} before, {'with' if self._router else 'without'} the router", flush=True)
-        expect(f"whether {MIN_SHARE:.0%} of them remain", after >= MIN_SHARE * before > 0, True)
+        expect(f"whether {MIN_SHARE:.0%} of them remain", after >= MIN_SHARE * before, True)
         for engine in engines:
             fixture.kill(engine)
+
+    def _start(self, name: str, number: int) -> Engine:
+        """The router tells the engines apart by their addresses."""
+        host = f"127.0.0.{2 + number}"
+        return self._fixture.start(f"vllm-{name}-{number}", self._model, variables={"KVCTRL_ENGINE_HOST": host}, host=host)
 
     def _measure(self, engines: list[Engine]) -> int:
         """Returns the cached tokens of one new question about each document."""
