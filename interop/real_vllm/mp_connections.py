@@ -173,7 +173,7 @@ class MPConnectionsTest:
                 caught.result()
                 # This prompt may not fit, but must hold up no other.
                 longest = stack.enter_context(traffic.open_request(ENGINE, outputs.random_tokens(MAX_MODEL_TOKENS - 1)))
-                held = wait_until("the engine logs its held blocks", lambda: re.search(HOLDING, self._log()[len(earlier):]), 100)
+                held = wait_until("the engine logs its held blocks", lambda: re.findall(HOLDING, self._log()[len(earlier):]), 100)
                 for other in self._others:
                     outputs.check_with_fields(ENGINE, other, {})
             print(f"    it {held[0]}, and has answered all prompts that fit after {time.monotonic() - began:.0f} s", flush=True)
