@@ -222,7 +222,7 @@ func isReservedVariable(name string) bool {
 		"LMCACHE_CONTROLLER_CONFIG_FILE", "LMCACHE_CONTROLLER_EXTRA_CONFIG":
 		return true
 	case "LMCACHE_CONTROLLER_URL", "LMCACHE_CONTROLLER_PULL_URL", "LMCACHE_CONTROLLER_REPLY_URL",
-		"KVCTRL_ENGINE_HOST", "KVCTRL_SELF_TEST", "KVCTRL_DEADLINE",
+		"KVCTRL_ENGINE_HOST", "KVCTRL_KEEP_DISK", "KVCTRL_SELF_TEST", "KVCTRL_DEADLINE",
 		"KVCTRL_INSTANCE_ID", "KVCTRL_DRAIN_TIMEOUT", "KVCTRL_DRAIN_RESTART", "KVCTRL_DRAIN_LOG":
 		return true // These configure engines, routers and the drain hook, which may share the replica's environment.
 	}
