@@ -61,7 +61,7 @@ def _comparable(text: str) -> list[str]:
 
 
 def blocks(page: str) -> list[Block]:
-    """Returns the sh blocks of a page in docs/. A text block is the sample output of the sh block before it."""
+    """Returns the sh blocks of a page in docs/, or at an absolute path. A text block is the sample output of the sh block before it."""
     with open(os.path.join(ROOT, "docs", page), encoding="utf-8") as file:
         text = file.read()
     found: list[Block] = []

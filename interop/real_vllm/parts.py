@@ -25,6 +25,7 @@ from real_vllm import (
     routing,
     served,
     sharing,
+    trials,
 )
 from real_vllm.apis import APIsTest
 from real_vllm.busy import BusyTest
@@ -228,6 +229,10 @@ PARTS = (
          lambda job: RoundRobinTest(job.launcher, job.seed).run(), for_all_pairs=False),
     Part("served", "the served hit rate against vLLM's cached_tokens, and the reason for its drop. With PRODUCTION_STACK, behind the router",
          lambda job: served.ServedTest(job.launcher, job.router, job.seed).run(job.steps), steps=served.STEPS, with_router=True),
+    Part("trial", "the README's trial with one engine, as printed",
+         lambda job: trials.run_trial(job.launcher, job.model), for_all_pairs=False),
+    Part("mp-guide", "docs/mp/servers.md with TLS, API keys and an agent, up to its kvctrld verify",
+         lambda job: trials.run_mp_guide(job.launcher, job.model), applies_with=(mp_mode, on_cpu), for_all_pairs=False),
     Part("deployment", "the page's own commands on clean Debian machines, which needs root. Its last step needs PRODUCTION_STACK",
          lambda job: DeploymentTest(job.launcher.installation, job.router, job.launcher.run_dir, job.seed).run(),
          prerequisites=(debian_machines,), for_all_pairs=False, with_router=True, in_namespace=False),

@@ -11,9 +11,10 @@ import unittest
 from collections import Counter
 from pathlib import Path
 
+from acceptance.pages import blocks
 from controllers import Endpoint
 from processes import Ports
-from real_vllm import deployment_recipe, in_process_recipe, models, models_table, round_robin, ttft
+from real_vllm import deployment_recipe, in_process_recipe, models, models_table, round_robin, trials, ttft
 from real_vllm.manual import DOCUMENTED_NETWORK, ROOT, RecipeError
 from real_vllm.model import Model
 from real_vllm.mp_recipe import NODES, PAGE, REPLICA_HOSTS, Recipe
@@ -99,6 +100,26 @@ class InProcessRecipeTest(unittest.TestCase):
             self.assertEqual(command[:3], ["vllm", "serve", "/my model"])
             config = json.loads(flag(command, "--kv-transfer-config"))
             self.assertEqual((config["kv_connector"], config.get("kv_load_failure_policy")), (want, None))
+
+
+class TrialsTest(unittest.TestCase):
+
+    def test_trial_installs_what_the_tests_install(self):
+        (packages,) = in_process_recipe.Recipe().pairs()[PAIRS[0].vllm, PAIRS[0].lmcache]
+        self.assertEqual(trials.trial_installation(), ["make build", "pip install " + " ".join(packages)])
+        self.assertTrue(trials.trial_servers(Model("/model")).startswith("bin/kvctrld serve &\n"))
+
+    def test_trial_has_at_most_five_commands(self):
+        script = "".join(block.commands for block in blocks(trials.README) if block.heading == trials.TRIAL)
+        commands = script.replace("\\\n", "").splitlines()
+        self.assertLessEqual(len(commands), 5)
+        self.assertIn("kvctrld verify", commands[-1])
+
+    def test_engine_of_the_mp_guide_has_a_key_of_its_server(self):
+        variables, command = trials.mp_engine(Model("/my model"), "/my keys")
+        self.assertEqual(command[:3], ["vllm", "serve", "/my model"])
+        self.assertEqual(json.loads(flag(command, "--kv-transfer-config"))["kv_connector"], "LMCacheMPConnector")
+        self.assertIn(variables["LMCACHE_API_KEY_FILE"], trials.mp_server(Model("/my model"), "/my keys", "/disk"))
 
 
 class OutputTest(unittest.TestCase):

@@ -85,7 +85,9 @@ func paste(t *testing.T, bash func(script string) *exec.Cmd, steps []readmeStep)
 func TestQuickStart(t *testing.T) {
 	t.Parallel()
 	readme := readManualPage(t, "README.md")
-	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllString(readme, -1) {
+	// The trial with a real engine does not use the demo. make interop-vllm runs it.
+	withoutTrial := regexp.MustCompile("(?s)\n## With a real engine\n.*?\n## ").ReplaceAllString(readme, "\n## ")
+	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllString(withoutTrial, -1) {
 		if strings.Contains(block, "127.0.0.") || strings.Contains(block, "bin/") {
 			t.Errorf("this block uses the demo, so it must be a console block, which the test runs:\n%s", block)
 		}

@@ -42,7 +42,7 @@ var otherProgramsFlags = []string{
 	enable-sleep-mode
 	no-enable-prefix-caching nnodes node-rank master-addr headless gpu-memory-utilization`,
 	// vLLM and Valkey
-	`dtype enforce-eager kv-cache-dtype maxmemory maxmemory-policy`,
+	`dtype enforce-eager kv-cache-dtype kv-offloading-size maxmemory maxmemory-policy`,
 }
 
 func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
