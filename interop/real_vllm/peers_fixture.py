@@ -9,7 +9,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-import release
 from processes import wait_until
 from real_vllm import install
 from real_vllm.client import call, metric_sum
@@ -33,9 +32,6 @@ def reads_yaml() -> str:
 
 def previous_plugin_variables(launcher: Launcher) -> dict[str, str]:
     """Returns the environment of an engine with the previous release's plugin, which does not fit the probes."""
-    if release.numbers(launcher.installation.versions["lmcache"]) >= (0, 5, 8):
-        print("    the current plugin stands in for the previous one, which does not support this LMCache", flush=True)
-        return {}
     path = os.pathsep.join([install.previous_plugin_path(launcher.installation), launcher.env["PYTHONPATH"]])
     return {"PYTHONPATH": path, "VLLM_PLUGINS": "kvctrl_lmcache," + TEST_PLUGINS.replace("lmcache_probes,", "")}
 
