@@ -29,7 +29,7 @@ type partitionWatch struct {
 	position, stableOffset int64
 	hasMoved               bool
 	isBehind               bool          // it has records that were already readable one refresh earlier
-	waited                 time.Duration // for which the consumer has asked for those records in vain
+	waited                 time.Duration // how long the consumer has asked for those records without getting them
 }
 
 func newStallDetector(interval time.Duration) *stallDetector {

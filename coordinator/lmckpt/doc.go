@@ -3,8 +3,8 @@
 // quotas and pins. The package never writes these files.
 //
 // Read parses both files, and Start commits their contents to the Raft log as a sequence of numbered steps. Each step
-// is idempotent, so an interrupted import can be resumed. Older identifiers call the import a "warm start"; see
-// docs/glossary.md.
+// is idempotent, so an interrupted import can be resumed. Log entries and the logger's name call the import a
+// "warm start".
 //
 // LMCache 0.5.6 to 0.5.8 write format version 1 of both files. Neither file records the chunk size with which the
 // hashes were computed. Since LMCache 0.5.8, a key can have tags.
