@@ -100,8 +100,7 @@ TOLERANCE = 1.1  # The wrapper counts as behind if its figure exceeds another po
 NAMES = {"history": "history alone", "roundrobin": "round robin", "session": "session affinity"}
 
 CONCLUSION = """\
-- **[Routing](#routing-with-production-stack) gains most with several routers.** With three, and coding sessions, the p90 time to first token
-  was {history} than with routers that know only their own history, and {affinity} than with session affinity.
+- **[Routing](#routing-with-production-stack) gains most with several routers.**
   A single router that never restarts gains little or nothing over its history, and its p90 can be [{loss}](#where-the-wrapper-is-behind).
 """
 
@@ -120,9 +119,8 @@ The engines are simulated. The [detailed results](../bench/RESULTS.md#routing-wi
 ### Where the wrapper is behind
 
 Where the index adds nothing, as with one router, the wrapper is behind history alone by the time that it waits for the prompt's tokens. That
-matters most for long prompts that are almost entirely cached.
-
-{misses}
+matters most for long prompts that are almost entirely cached. The [detailed results](../bench/RESULTS.md#routing-with-production-stack) list every case in which it is
+behind an alternative.
 """
 
 DETAILS = """
@@ -152,6 +150,8 @@ The third table shows the p90 and the hit rate with the wrapper, while another c
 The coding figures are medians over {large_samples} samples, or {small_samples} with the small cache, and failures are means.
 These samples differ widely, so the wrapper's p90 is followed by its range. The other workloads have one sample each. The wrapper was tuned
 on other samples.{unmeasured}{notes}
+
+{misses}
 
 ### The simulation
 
@@ -325,8 +325,7 @@ class Results:
 
 
 def conclusion(leg: dict[str, Any]) -> str:
-    results = Results(leg)
-    return CONCLUSION.format(history=results.gain("three", "history"), affinity=results.gain("three", "session"), loss=results.loss())
+    return CONCLUSION.format(loss=Results(leg).loss())
 
 
 def quoted_figures(leg: dict[str, Any]) -> dict[str, str]:
@@ -345,7 +344,6 @@ def section(leg: dict[str, Any]) -> str:
         overloaded=f"{min(overloaded):.0f} to {max(overloaded):.0f} s",
         restarted=results.gain("restarted", "history"),
         restarted_affinity=results.gain("restarted", "session"),
-        misses=results.misses(),
     )
 
 
@@ -359,6 +357,7 @@ def details(leg: dict[str, Any]) -> str:
         large_samples=len(results.seeds(Case(CODING, "one"))),
         small_samples=len(results.seeds(Case(CODING_SMALL_CACHE, "one"))),
         unmeasured=results.unmeasured(),
+        misses=results.misses(),
     )
 
 
