@@ -256,5 +256,5 @@ PARTS = (
          lambda job: restarts_times.RestartTimesTest(job.launcher, job.seed).run(job.steps), prepare=install.unpack_previous_plugin,
          steps=restarts_times.STEPS, for_all_pairs=False, on_request=True),
     Part("hashing", "what 10 GB of files add to a start. It needs an idle machine",
-         lambda job: hashing.run(job.launcher), for_all_pairs=False, on_request=True),
+         lambda job: hashing.run(job.launcher, job.steps), steps=hashing.STEPS, for_all_pairs=False, on_request=True),
 )
