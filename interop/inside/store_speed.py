@@ -9,6 +9,7 @@ import importlib
 import importlib.util
 import itertools
 import json
+import os
 import sys
 import time
 from concurrent.futures import Future
@@ -69,6 +70,7 @@ def main() -> None:
         wait_writes(0)
         seconds = time.monotonic() - start
         wait_idle()
+        os.sync()  # On a disk of real size, the kernel has written a chunk long before its eviction.
         print(json.dumps([seconds, time.process_time() - cpu]), flush=True)
     in_process_module("cache_engine").LMCacheEngineBuilder.destroy("m")
 

@@ -69,6 +69,18 @@ class ChunksTest(VolumeTest):
         self.volume.cut_power()
         self.assertEqual(self.volume.start("a").chunks(), "a")
 
+    def test_syncs_give_way_to_writes_for_a_while(self):
+        for steps, want in (1, ""), (int(_keeper.BURST_SECONDS), "a"):
+            rank = self.volume.start("a")
+            rank.step()
+            rank.store("a")
+            rank.disk.disk_worker.insert_put_task(rank._make_key_by_hash(ord("b")))
+            for _ in range(steps):
+                rank.step()
+            rank.kill()
+            self.assertEqual((successor := self.volume.start("a")).chunks(), want)
+            successor.stop()
+
     def test_damaged_files_are_misses(self):
         directory = self.volume.leave("a", "abcdef")
         a, b, c, d, *_ = sorted(directory.glob("*.pt"))

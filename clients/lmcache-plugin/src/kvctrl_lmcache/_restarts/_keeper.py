@@ -20,6 +20,7 @@ from ._adoption import BATCH_FILES, Adoption
 from ._recorder import RECORD_BYTES, ChunkRecorder, PinRecorder
 
 RECORD_SECONDS = 0.25  # between two batches of syncs
+BURST_SECONDS = 5.0  # the longest that the syncs give way to writes
 PAUSE_SECONDS = 0.001  # between two batches of an adoption
 LOOK_SECONDS = 1.0  # between two looks for a predecessor that is still running
 WAIT_SECONDS = 1200.0  # for such a predecessor. It exceeds the lease of one that has crashed on another machine.
@@ -44,6 +45,7 @@ class Keeper:
         self._exited_before: set[str] = set()  # the names of the directories whose ranks had exited when this one started
         self._recovering = self._recover()
         self._due: dict[str, float] = {}  # when each task runs next
+        self._recorded = time.monotonic()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kvctrl-keeper", daemon=True)
         self._has_warned = False
@@ -73,7 +75,7 @@ class Keeper:
 
     def step(self) -> float:
         """Runs the tasks that are due, and returns the time until the next."""
-        tasks = {"record": self._record, "tidy": self._tidy} | ({"recover": self._continue_recovery} if self.recovery else {})
+        tasks = {"record": self._record_between_writes, "tidy": self._tidy} | ({"recover": self._continue_recovery} if self.recovery else {})
         for name, task in tasks.items():
             if time.monotonic() >= self._due.get(name, 0):
                 pause = self._attempt(task)
@@ -90,7 +92,15 @@ class Keeper:
             self._has_warned = True
             return LOOK_SECONDS
 
+    def _record_between_writes(self) -> float:
+        """A burst of writes reaches the page cache at the speed of memory, unless syncs compete with it."""
+        if self._disk.disk_worker.put_tasks and time.monotonic() < self._recorded + BURST_SECONDS:
+            self.save_pins()
+            return RECORD_SECONDS
+        return self._record()
+
     def _record(self) -> float:
+        self._recorded = time.monotonic()
         try:
             if chunks := self._chunks:
                 chunks.record()
