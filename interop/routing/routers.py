@@ -14,8 +14,9 @@ from typing import Any
 
 from engine import INSIDE
 from processes import START, CannotHave, GaveUp, Ports, Process, wait_until
+from release import find_python
 
-PACKAGES = ("vllm-router==0.1.17", "ai-dynamo-runtime==1.6.1")
+PACKAGES = ("vllm-router==0.2.0", "ai-dynamo-runtime==1.6.1")
 # The tests use the block pool and the event publisher of two vLLM releases. The old one has a wheel without compiled code (7 MB),
 # and the newest is unpacked from its source (55 MB).
 OLD_VLLM, VLLM = "vllm-tpu==0.21.0", "vllm==0.35.0"
@@ -26,7 +27,7 @@ MODEL = "llama"  # as requests name it
 BLOCK = 16
 SCORING = ("--kv-penalty-host", "1", "--kv-penalty-disk", "1", "--router-temperature", "1")  # as docs/mp/routing.md recommends
 # Matches the log lines of Dynamo and vllm-router about a frame or an event that they cannot use.
-FAULTS = re.compile("Failed to |kv_index decode|WARN.*kv_index")
+FAULTS = re.compile("Failed to |kv_index decode|(WARN|ERROR).*kv_index")
 
 
 def prepare(venv: str) -> str:
@@ -44,7 +45,7 @@ def prepare(venv: str) -> str:
     pip_install = [python, "-m", "pip", "install", *quiet]
     pip_download = [python, "-m", "pip", "download", *quiet]
     archive = source_of(venv) + ".tar.gz"
-    _run_installer(["python3", "-m", "venv", "--clear", venv])
+    _run_installer([find_python((3, 11), "the test of the routers"), "-m", "venv", "--clear", venv])
     _run_installer([*pip_install, *PACKAGES, *HELPERS])
     _run_installer([*pip_install, "--no-deps", OLD_VLLM])
     # The stub of setuptools in UNBUILT lets pip download the source without building it.
