@@ -114,13 +114,13 @@ On the coding sessions with the large cache and three routers, the wrapper's p90
 affinity. It is {history} than with history alone, which overloads the fleet, so that its samples range from {overloaded}.
 In the five minutes after a single router's restart, it is {restarted} than with history alone, but {restarted_affinity} than with session affinity.
 
-The engines are simulated. The [detailed results](../bench/RESULTS.md#routing-with-production-stack) have all cases, and the method.
+The engines are [simulated](../bench/RESULTS.md#the-simulation).
 
 ### Where the wrapper is behind
 
 Where the index adds nothing, as with one router, the wrapper is behind history alone by the time that it waits for the prompt's tokens. That
-matters most for long prompts that are almost entirely cached. The [detailed results](../bench/RESULTS.md#routing-with-production-stack) list every case in which it is
-behind an alternative.
+matters most for long prompts that are almost entirely cached. The
+[detailed results](../bench/RESULTS.md#routing-with-production-stack) list every case in which it is behind an alternative.
 """
 
 DETAILS = """

@@ -118,8 +118,9 @@ def _link_kvctrld(launcher: Launcher) -> str:
 
 def _shell(launcher: Launcher, commands: str) -> subprocess.CompletedProcess[str]:
     path = os.path.join(launcher.run_dir, "bin") + os.pathsep + launcher.env["PATH"]
-    return subprocess.run(["bash", "-ec", commands], cwd=launcher.run_dir, env=launcher.env | {"HOME": launcher.run_dir, "PATH": path, "no_proxy": "*"},
-                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=COMMAND_TIMEOUT_SECONDS)
+    env = launcher.env | {"HOME": launcher.run_dir, "PATH": path, "no_proxy": "*"}
+    return subprocess.run(["bash", "-ec", commands], cwd=launcher.run_dir, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                          text=True, timeout=COMMAND_TIMEOUT_SECONDS)
 
 
 def _follow(launcher: Launcher, step: Block) -> None:
