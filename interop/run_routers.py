@@ -19,6 +19,7 @@ from processes import CannotHave, Ports, end_all
 from routing import routers, steps_routers
 from routing.fixture_routers import RoutersFixture
 
+NAME = "routers"
 # Set only inside the namespace, to the path of the routers' Python.
 PYTHON_VARIABLE = "KVCTRL_INTEROP_APART"
 EXIT_NOT_TESTED = 3
@@ -49,19 +50,18 @@ def main() -> None:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     run_dir = tempfile.mkdtemp(prefix="kvctrl-routers-")
+    steps = steps_routers.STEPS
     lmcache = None
     if release.installed(venv):
         lmcache = release.prepare(release.BASE, venv)
     else:
         print(f"not tested: LMCache's own MP server, because make interop has not installed it in {venv}")
-    print("routers: " + ", ".join(routers.PACKAGES))
-    failures = []
-    for router in steps_routers.ROUTERS:
-        steps = [step for step in steps_routers.steps_for(router) if lmcache or not step.id.startswith("real")]
-        os.mkdir(directory := os.path.join(run_dir, router))
-        fixture = RoutersFixture(binary, haproxy, os.environ[PYTHON_VARIABLE], lmcache, Ports(), directory, router)
-        answers, error = interop.run(router, steps, fixture)
-        failures += interop.compare(steps, {router: answers}, router) + ([error] if error else [])
+        steps[:] = [step for step in steps if not step.id.startswith("real")]
+    fixture = RoutersFixture(binary, haproxy, os.environ[PYTHON_VARIABLE], lmcache, Ports(), run_dir)
+    answers, error = interop.run(NAME, steps, fixture)
+    failures = interop.compare(steps, {NAME: answers}, "routers: " + ", ".join(routers.PACKAGES))
+    if error:
+        failures.append(error)
     for failure in failures:
         print(f"FAILED {failure}")
     if failures or "--keep" in sys.argv:

@@ -21,7 +21,7 @@ from real_vllm.pairs import Pair
 
 HOME = os.path.realpath(os.path.join(ROOT, ".interop"))
 MP_SERVERS_PAGE = os.path.join(ROOT, "docs", "mp", "servers.md")
-ROUTER = "vllm-router==0.2.0"
+ROUTER = "vllm-router==0.1.17"
 PREVIOUS_PLUGIN = "180680e2"  # version 0.17.0
 SETUP_TIMEOUT_SECONDS = 1800
 

@@ -17,7 +17,7 @@ from controllers import Endpoint
 from mp_servers.servers import NAME, MPServer
 from processes import GaveUp, Ports, wait_until
 from release import Release
-from routing.routers import BLOCK, MODEL, Dynamo, Engine, Mock, Router, VLLMRouter, Worker, source_of
+from routing.routers import BLOCK, MODEL, Dynamo, Engine, Mock, VLLMRouter, Worker, source_of
 
 CHUNK = 256
 MP_MODEL = "m"  # the name of MODEL in the MP servers' keys
@@ -107,10 +107,8 @@ class RoutersFixture:
     """
 
     def __init__(self, binary: str, haproxy: str, python: str, lmcache: Release | None, ports: Ports,
-                 run_dir: str, router: str) -> None:
-        """router is the name of the one that runs. The two need different forms of events."""
+                 run_dir: str) -> None:
         self.remarks: list[str] = []
-        self.has_dynamo = router == Dynamo.name
         self.workers = [Worker(f"pod-{i}", ports.take()) for i in range(len(EVENT_PORTS))]
         init_flags = [
             "--client", "router=query",
@@ -141,7 +139,6 @@ class RoutersFixture:
         self.dynamo = Dynamo(python, ports, run_dir)
         source_by_worker = {worker.url: source for worker, source in zip(self.workers, self.sources)}
         self.vllm_router = VLLMRouter(python, ports, run_dir, source_by_worker)
-        self.router: Router = self.dynamo if self.has_dynamo else self.vllm_router
 
     def _pod_map(self, host: str) -> dict[str, Any]:
         """Returns the pod map of a replica. The replicas share a machine, so each must publish on its own address."""
@@ -149,7 +146,7 @@ class RoutersFixture:
         for i, (worker, port) in enumerate(zip(self.workers, EVENT_PORTS)):
             pod = {"address": worker.address, "events": f"tcp://{host}:{port}"}
             servers[f"mp-{i}"] = {"models": {MP_MODEL: MODEL}, "pods": [pod]}
-        return {"block_size": BLOCK, "servers": servers} | ({"vllm_hash": "sha256@seed=0"} if self.has_dynamo else {"form": "digests"})
+        return {"block_size": BLOCK, "vllm_hash": "sha256@seed=0", "servers": servers}
 
     def _engine_list(self) -> dict[str, Any]:
         """Returns the file for --vllm-events, which lists the engines whose KV events the replicas subscribe to."""
@@ -164,28 +161,24 @@ class RoutersFixture:
             self.real.start()  # It starts in the background, and is not needed until the last steps.
         for server in self.servers:
             server.register()
-        self.start_router()
+        self.start_dynamo()
+        self.vllm_router.start()
 
-    def start_router(self) -> None:
-        self.router.start()
-        for i, source in enumerate(self.sources if self.has_dynamo else ()):
+    def start_dynamo(self) -> None:
+        self.dynamo.start()
+        for i, source in enumerate(self.sources):
             self.dynamo.register(i, source, KVCTRL_RANK)
-
-    def view(self, tokens: list[int], requests: int = 4) -> dict[str, Any]:
-        """Returns the router's name, with what it knows of a prompt."""
-        return {self.router.name: self.query_dynamo(tokens) if self.has_dynamo else self.choices(tokens, requests)}
-
-    def holders(self, tokens: list[int], requests: int = 4) -> list[str]:
-        """Returns the pods on which the router finds a prompt."""
-        return list(self.view(tokens, requests)[self.router.name])
 
     def query_dynamo(self, tokens: list[int]) -> dict[str, dict[str, int]]:
         """Returns how many tokens of a prompt each pod has, as Dynamo sees it."""
         matches = self.dynamo.query(tokens)
         return {f"pod-{worker}": nonempty_tiers(matches[worker]) for worker in sorted(matches)}
 
-    def choices(self, tokens: list[int], requests: int = 4) -> list[str]:
-        """Returns the workers to which vllm-router sends that many requests with a prompt."""
+    def choices(self, tokens: list[int], requests: int = 16) -> list[str]:
+        """Returns the workers to which vllm-router sends that many requests with a prompt.
+
+        The steps poll, so with only a few requests, a router that chooses at random would pass.
+        """
         return sorted({self.vllm_router.choose(tokens) for _ in range(requests)})
 
     def query_kvctrl(self, tokens: list[int], host: str = "") -> Any:

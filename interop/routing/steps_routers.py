@@ -3,20 +3,17 @@
 Each step has an ID, a title and an expected result, and builds on the caches that the earlier steps have left. If a
 step returns a function, the runner polls it until it returns the expected result.
 
-The steps run once for each router. An expected result that depends on the router has its name as a key.
-
 query_dynamo and query_kvctrl return a prompt's cached tokens by pod and tier. A tier includes the faster ones, so
 {"cpu": 1024, "disk": 1024} is a prompt in L1, and {"disk": 1024} is one that is only in L2. choices returns the pods to
 which vllm-router sends the prompt. pod-N is the engine of the MP server mp-N.
 """
 
-import dataclasses
 import time
 from typing import Any
 
 from routing.fixture_routers import RoutersFixture
-from routing.routers import BLOCK, FAULTS, Dynamo, VLLMRouter
-from script import Script, Step
+from routing.routers import BLOCK, FAULTS
+from script import Script
 
 STEPS = Script()
 step = STEPS.step
@@ -32,41 +29,32 @@ SEVENTH = list(range(50000, 51024))
 EIGHTH = list(range(60000, 61024))
 RELEARN_SECONDS = 0.2  # for vllm-router to apply one batch, which is far less than a replica's restart takes
 MAX_RECOVERY_SECONDS = 60  # for a restarted router on a busy machine
-ROUTERS = Dynamo.name, VLLMRouter.name
-DYNAMO_ONLY = "engine", "spare", "replay", "salted"
 
 
-def steps_for(router: str) -> list[Step]:
-    def for_router(expect: Any) -> Any:
-        return {key: value for key, value in expect.items() if key == router or key not in ROUTERS} if isinstance(expect, dict) else expect
-
-    return [dataclasses.replace(each, expect=for_router(each.expect)) for each in STEPS if router == Dynamo.name or each.id not in DYNAMO_ONLY]
-
-
-@step("start", "three replicas, and the router; nothing is stored", {"dynamo": {}, "vllm-router": ["pod-0", "pod-1", "pod-2"]})
+@step("start", "three replicas, and the routers; nothing is stored", {})
 def _(fixture: RoutersFixture) -> Any:
     fixture.start()
-    return lambda: fixture.view(FIRST, requests=24)
+    return fixture.query_dynamo(FIRST)
 
 
 @step("l1", "mp-1 stores a prompt in L1: what Dynamo knows, and whom vllm-router chooses",
-      {"dynamo": {"pod-1": {"cpu": 1024, "disk": 1024}}, "vllm-router": ["pod-1"]})
+      [{"pod-1": {"cpu": 1024, "disk": 1024}}, ["pod-1"]])
 def _(fixture: RoutersFixture) -> Any:
     fixture.servers[1].store("l1", FIRST)
-    return lambda: fixture.view(FIRST)
+    return lambda: [fixture.query_dynamo(FIRST), fixture.choices(FIRST)]
 
 
-@step("l2", "mp-0 has another one in L2 only", {"dynamo": {"pod-0": {"disk": 1024}}, "vllm-router": ["pod-0"]})
+@step("l2", "mp-0 has another one in L2 only", [{"pod-0": {"disk": 1024}}, ["pod-0"]])
 def _(fixture: RoutersFixture) -> Any:
     fixture.servers[0].store("l2", SECOND)
-    return lambda: fixture.view(SECOND)
+    return lambda: [fixture.query_dynamo(SECOND), fixture.choices(SECOND)]
 
 
 @step("both", "mp-0 has the first one in L2, too: vllm-router uses both",
-      {"dynamo": {"pod-0": {"disk": 1024}, "pod-1": {"cpu": 1024, "disk": 1024}}, "vllm-router": ["pod-0", "pod-1"]})
+      [{"pod-0": {"disk": 1024}, "pod-1": {"cpu": 1024, "disk": 1024}}, ["pod-0", "pod-1"]])
 def _(fixture: RoutersFixture) -> Any:
     fixture.servers[0].store("l2", FIRST)
-    return lambda: fixture.view(FIRST, requests=24)
+    return lambda: [fixture.query_dynamo(FIRST), fixture.choices(FIRST, requests=24)]
 
 
 @step("query", "the same question to kvctrld", {"pod-0": {"disk": 1024}, "pod-1": {"cpu": 1024, "disk": 1024}})
@@ -75,43 +63,63 @@ def _(fixture: RoutersFixture) -> Any:
 
 
 @step("evicted-middle", "mp-1 evicts its second chunk: what comes after it is of no use",
-      {"dynamo": {"pod-0": {"disk": 1024}, "pod-1": {"cpu": 256, "disk": 256}}, "vllm-router": ["pod-0"]})
+      [{"pod-0": {"disk": 1024}, "pod-1": {"cpu": 256, "disk": 256}}, ["pod-0"]])
 def _(fixture: RoutersFixture) -> Any:
     fixture.servers[1].evict("l1", FIRST, start=256, end=512)
-    return lambda: fixture.view(FIRST)
+    return lambda: [fixture.query_dynamo(FIRST), fixture.choices(FIRST)]
 
 
-@step("evicted", "it evicts the rest", {"dynamo": {"pod-0": {"disk": 1024}}, "vllm-router": ["pod-0"]})
+@step("evicted", "it evicts the rest", [{"pod-0": {"disk": 1024}}, ["pod-0"]])
 def _(fixture: RoutersFixture) -> Any:
     fixture.servers[1].evict("l1", FIRST)
-    return lambda: fixture.view(FIRST)
+    return lambda: [fixture.query_dynamo(FIRST), fixture.choices(FIRST)]
 
 
 @step("changed", "kill -9 of the leader; mp-1 evicts a prompt, and mp-0 stores it, at that moment",
-      {"dynamo": {"pod-0": {"cpu": 1024, "disk": 1024}}, "vllm-router": ["pod-0"]})
+      [{"pod-0": {"cpu": 1024, "disk": 1024}}, ["pod-0"]])
 def _(fixture: RoutersFixture) -> Any:
+    def is_on_pod_1() -> bool:
+        return "pod-1" in fixture.query_dynamo(THIRD) and fixture.choices(THIRD) == ["pod-1"]
+
+    def is_only_on_pod_0() -> bool:
+        return fixture.choices(THIRD) == ["pod-0"] and len(fixture.query_dynamo(THIRD)) == 1
+
     fixture.servers[1].store("l1", THIRD)
-    fixture.seconds_until("the prompt is known", lambda: fixture.holders(THIRD) == ["pod-1"])
+    fixture.seconds_until("the prompt is known", is_on_pod_1)
     fixture.coordinators.leader().kill()
     fixture.servers[1].evict("l1", THIRD)
     fixture.servers[0].store("l1", THIRD)
-    seconds = fixture.seconds_until("the router knows it", lambda: fixture.holders(THIRD) == ["pod-0"])
+    seconds = fixture.seconds_until("the routers know it", is_only_on_pod_0)
     fixture.remarks.append(f"known after {seconds:.1f} s")
-    return lambda: fixture.view(THIRD)
+    return lambda: [fixture.query_dynamo(THIRD), fixture.choices(THIRD)]
 
 
-@step("restarted", "the router is killed and started again: whether it soon knows everything again", True)
+@step("restarted", "both routers are killed and started again: whether they soon know everything again",
+      {"dynamo": True, "vllm-router": True})
 def _(fixture: RoutersFixture) -> Any:
     fixture.coordinators.start()
-    fixture.router.kill()
-    fixture.start_router()
+    prompts = (FIRST, SECOND, THIRD)
+    recovery_seconds = {}
+
+    def dynamo_knows_all() -> bool:
+        return all(fixture.query_dynamo(prompt) for prompt in prompts)
+
+    def router_knows_all() -> bool:
+        return [fixture.choices(prompt) for prompt in prompts] == [["pod-1"], ["pod-0"], ["pod-0"]]
+
+    fixture.dynamo.kill()
+    fixture.start_dynamo()
+    recovery_seconds["dynamo"] = fixture.seconds_until("dynamo knows everything again", dynamo_knows_all)
+
+    fixture.vllm_router.kill()
+    fixture.vllm_router.start()
     # FIRST moves to pod-1, while SECOND and THIRD stay on pod-0.
     fixture.servers[0].evict("l2", FIRST)
     fixture.servers[1].store("l1", FIRST)
-    seconds = fixture.seconds_until("the router knows everything again",
-                                    lambda: [fixture.holders(prompt) for prompt in (FIRST, SECOND, THIRD)] == [["pod-1"], ["pod-0"], ["pod-0"]])
-    fixture.remarks.append(f"after {seconds:.1f} s")
-    return seconds < MAX_RECOVERY_SECONDS
+    recovery_seconds["vllm-router"] = fixture.seconds_until("vllm-router knows everything again", router_knows_all)
+
+    fixture.remarks += [f"{name} after {seconds:.1f} s" for name, seconds in recovery_seconds.items()]
+    return {name: seconds < MAX_RECOVERY_SECONDS for name, seconds in recovery_seconds.items()}
 
 
 # Both engines have half of FOURTH in the GPU, and mp-1 has all of it in L1.
@@ -184,10 +192,11 @@ def _(fixture: RoutersFixture) -> Any:
         """Omits the computed prompts, because a restarted replica must first replay the engines' events."""
         return [fixture.query_kvctrl(prompt) for prompt in stored]
 
-    dynamo_before = dynamo_view() if fixture.has_dynamo else None
+    dynamo_before = dynamo_view()
     kvctrl_before = kvctrl_view()
     return fixture.wrong_while(restart, {
-        fixture.router.name: (lambda: dynamo_view() == dynamo_before) if fixture.has_dynamo else chooses_soon,
+        "vllm-router": chooses_soon,
+        "dynamo": lambda: dynamo_view() == dynamo_before,
         "kvctrld": lambda: kvctrl_view() == kvctrl_before,
     })
 
@@ -225,22 +234,25 @@ def _(fixture: RoutersFixture) -> Any:
     return lambda: [fixture.query_dynamo(SIXTH), fixture.query_dynamo(SEVENTH)]
 
 
-@step("real", "LMCache's own MP server stores a prompt", {"dynamo": {"pod-2": {"cpu": 1024, "disk": 1024}}, "vllm-router": ["pod-2"]})
+@step("real", "LMCache's own MP server stores a prompt", [{"pod-2": {"cpu": 1024, "disk": 1024}}, ["pod-2"]])
 def _(fixture: RoutersFixture) -> Any:
     assert fixture.real
     fixture.real.wait_engine()
     fixture.real.do("attach")
     fixture.real.do("store", FIFTH[0], FIFTH[-1] + 1, "")
-    return lambda: fixture.view(FIFTH)
+    return lambda: [fixture.query_dynamo(FIFTH), fixture.choices(FIFTH)]
 
 
-@step("real-cleared", "its L1 is cleared", {"dynamo": {"pod-2": {"disk": 1024}}, "vllm-router": ["pod-2"]})
+@step("real-cleared", "its L1 is cleared", [{"pod-2": {"disk": 1024}}, ["pod-2"]])
 def _(fixture: RoutersFixture) -> Any:
     assert fixture.real
     fixture.real.do("clear")
-    return lambda: fixture.view(FIFTH)
+    return lambda: [fixture.query_dynamo(FIFTH), fixture.choices(FIFTH)]
 
 
-@step("frames", "what the router's log says against our frames", [])
+@step("frames", "what the routers' logs say against our frames", [])
 def _(fixture: RoutersFixture) -> Any:
-    return [line for line in fixture.router.log().splitlines() if FAULTS.search(line)][:5]
+    faults = []
+    for router in (fixture.dynamo, fixture.vllm_router):
+        faults += [line for line in router.log().splitlines() if FAULTS.search(line)]
+    return faults[:5]

@@ -87,11 +87,6 @@ func AppendStr(dst []byte, s string) []byte {
 	return append(dst, s...)
 }
 
-// AppendBin appends a byte string.
-func AppendBin(dst, b []byte) []byte {
-	return append(appendSized(dst, markerBin8, uint64(len(b))), b...)
-}
-
 // AppendArray begins an array of n elements.
 func AppendArray(dst []byte, n int) []byte {
 	return appendLength(dst, markerFixarray, markerArray16, n)

@@ -23,8 +23,6 @@ type Event struct {
 
 	// Parent is the hash of the block that precedes the first block. It is valid only if HasParent is true.
 	Parent uint64
-	// ParentDigest takes the place of Parent when the event is written in the form Digests.
-	ParentDigest []uint64
 	// HasParent is false if the first block is the start of a prompt.
 	HasParent bool
 	// Tokens holds BlockSize token IDs for each block. It is empty if the event only reports another tier for blocks

@@ -1,26 +1,15 @@
 package kvevents
 
-import (
-	"encoding/binary"
-	"slices"
-
-	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
-)
+import "github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 
 // Form selects the MessagePack encoding of events.
 type Form uint8
 
-// The encodings of an event.
+// The two encodings of an event.
 const (
 	Maps   Form = iota // a map with named fields, as in vLLM 0.24 and later
 	Arrays             // an array with positional fields, for routers from before June 2026
-	// Digests is like Maps, with whole SHA-256 hashes and the KV cache group of a model with full attention. vllm-router
-	// 0.1.18 and later reads only this form, and Dynamo refuses it.
-	Digests
 )
-
-// DigestWords is the number of elements of Event.Hashes that each block takes in the form Digests, in big-endian order.
-const DigestWords = 4
 
 // AppendBatch appends the payload of one message to dst, and returns the extended slice. timestamp is in seconds since
 // the Unix epoch.
@@ -44,12 +33,8 @@ func (f Form) appendEvent(dst []byte, e *Event) []byte {
 	case Stored:
 		return f.appendStored(dst, e)
 	case Removed:
-		if f == Digests {
-			dst = appendGroup(f.appendHeader(dst, 4, "BlockRemoved"))
-		} else {
-			dst = f.appendHeader(dst, 3, "BlockRemoved")
-		}
-		dst = f.appendHashes(f.appendKey(dst, "block_hashes"), e.Hashes)
+		dst = f.appendHeader(dst, 3, "BlockRemoved")
+		dst = appendHashes(f.appendKey(dst, "block_hashes"), e.Hashes)
 		return appendStringOrNil(f.appendKey(dst, "medium"), e.Medium)
 	}
 	return f.appendHeader(dst, 1, "AllBlocksCleared")
@@ -69,21 +54,13 @@ func (f Form) appendStored(dst []byte, e *Event) []byte {
 		}
 	}
 
-	if f == Digests {
-		dst = appendGroup(f.appendHeader(dst, numFields+2, "BlockStored"))
-		dst = msgpack.AppendStr(msgpack.AppendStr(dst, "kv_cache_spec_kind"), "full_attention")
-	} else {
-		dst = f.appendHeader(dst, numFields, "BlockStored")
-	}
-	dst = f.appendHashes(f.appendKey(dst, "block_hashes"), e.Hashes)
+	dst = f.appendHeader(dst, numFields, "BlockStored")
+	dst = appendHashes(f.appendKey(dst, "block_hashes"), e.Hashes)
 	dst = f.appendKey(dst, "parent_block_hash")
-	switch {
-	case !e.HasParent:
-		dst = msgpack.AppendNil(dst)
-	case f == Digests:
-		dst = appendDigest(dst, e.ParentDigest)
-	default:
+	if e.HasParent {
 		dst = msgpack.AppendUint(dst, e.Parent)
+	} else {
+		dst = msgpack.AppendNil(dst)
 	}
 	dst = msgpack.AppendUint32s(f.appendKey(dst, "token_ids"), e.Tokens)
 	dst = msgpack.AppendUint(f.appendKey(dst, "block_size"), uint64(e.BlockSize))
@@ -126,29 +103,8 @@ func (f Form) appendKey(dst []byte, name string) []byte {
 	return msgpack.AppendStr(dst, name)
 }
 
-// appendGroup appends the field that puts blocks into a model's first KV cache group.
-func appendGroup(dst []byte) []byte {
-	return msgpack.AppendUint(msgpack.AppendStr(dst, "group_idx"), 0)
-}
-
-// appendDigest appends one block's hash as a byte string.
-func appendDigest(dst []byte, words []uint64) []byte {
-	var digest [8 * DigestWords]byte
-	for i, word := range words {
-		binary.BigEndian.PutUint64(digest[8*i:], word)
-	}
-	return msgpack.AppendBin(dst, digest[:])
-}
-
-// appendHashes appends block hashes as an array of unsigned integers, or of digests.
-func (f Form) appendHashes(dst []byte, hashes []uint64) []byte {
-	if f == Digests {
-		dst = msgpack.AppendArray(dst, len(hashes)/DigestWords)
-		for words := range slices.Chunk(hashes, DigestWords) {
-			dst = appendDigest(dst, words)
-		}
-		return dst
-	}
+// appendHashes appends block hashes as an array of unsigned integers.
+func appendHashes(dst []byte, hashes []uint64) []byte {
 	dst = msgpack.AppendArray(dst, len(hashes))
 	for _, h := range hashes {
 		dst = msgpack.AppendUint(dst, h)

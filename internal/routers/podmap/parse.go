@@ -3,12 +3,10 @@ package podmap
 import (
 	"cmp"
 	"maps"
-	"strings"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/routers"
-	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 )
 
 const (
@@ -72,7 +70,7 @@ func (p *parser) parseRoot(root yamlfile.Value) {
 	m := p.result
 	root.Keys(yamlfile.Keys{
 		"block_size": yamlfile.Whole(&m.BlockSize, 1, maxBlockSize),
-		"form":       func(v yamlfile.Value) { m.Form = parseForm(v) },
+		"form":       func(v yamlfile.Value) { m.Arrays = v.Choice("maps", "arrays") == 1 },
 		"vllm_hash":  func(v yamlfile.Value) { m.EngineHash = parseEngineHash(v) },
 		"kubernetes": func(v yamlfile.Value) {
 			for _, entry := range v.List() {
@@ -85,12 +83,6 @@ func (p *parser) parseRoot(root yamlfile.Value) {
 		"servers":  func(v yamlfile.Value) { v.Each(p.parseServer) },
 	})
 	p.checkMultiNodeServers()
-	if m.Form == kvevents.Digests {
-		m.EngineHash = cmp.Or(m.EngineHash, digestProfile+defaultHashSeed)
-		if !strings.HasPrefix(m.EngineHash, digestProfile) {
-			root.Fault("with form: digests, vllm_hash must be sha256_cbor, or absent")
-		}
-	}
 	if profile, err := lmcache.ParseProfile(m.EngineHash); err == nil {
 		if err := profile.Validate(m.BlockSize); err != nil {
 			root.Fault("vllm_hash: %v", err)

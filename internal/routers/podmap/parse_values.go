@@ -10,22 +10,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptscope"
 	"github.com/kvctrl/kvctrl/internal/routers"
-	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 )
 
 // Each parse function in this file reads one YAML value, and reports an invalid value through yamlfile.Value.Fault.
 
 // defaultHashSeed is the seed with which vLLM 0.28 and later starts its block hash chain if PYTHONHASHSEED is not set.
 const defaultHashSeed = "seed=vllm-none-hash"
-
-// digestProfile is the hash profile with which vllm-router hashes requests, up to its seed.
-const digestProfile = "sha256_cbor-bytes-none@"
-
-// parseForm parses the encoding of the KV events.
-func parseForm(v yamlfile.Value) kvevents.Form {
-	forms := []kvevents.Form{kvevents.Maps, kvevents.Arrays, kvevents.Digests}
-	return forms[max(v.Choice("maps", "arrays", "digests"), 0)]
-}
 
 // parseEngineHash parses vllm_hash, and returns the equivalent lmcache hash profile, or "" if the value is invalid. The
 // value is the engines' --prefix-caching-hash-algo, followed by @seed=N if the engines have PYTHONHASHSEED=N.

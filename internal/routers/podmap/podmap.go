@@ -1,17 +1,15 @@
 package podmap
 
-import (
-	"github.com/kvctrl/kvctrl/internal/routers"
-	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
-)
+import "github.com/kvctrl/kvctrl/internal/routers"
 
 // Map is an immutable snapshot of the pod map: the content of the file, plus the pods that were discovered in
 // Kubernetes. Use Parse or WithServers to build a Map, because they compute its indexes.
 type Map struct {
 	// BlockSize is the number of tokens per block in the KV events that are published to routers.
 	BlockSize int
-	// Form is the encoding of the KV events. With kvevents.Digests, EngineHash is a profile of sha256_cbor.
-	Form kvevents.Form
+	// Arrays is true if KV events are encoded as MessagePack arrays instead of maps. Routers from before June 2026 need
+	// arrays.
+	Arrays bool
 	// EngineHash is the hash profile (see lmcache.ParseProfile) with which the engines compute their block hashes. If
 	// it is set, published blocks get the same hashes. If it is empty, their hashes are derived from the chunk hash.
 	EngineHash string

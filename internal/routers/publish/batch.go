@@ -46,7 +46,10 @@ type batch struct {
 
 // message is one encoded KV event batch. All of its events belong to one model.
 type message struct {
-	model     string // the model name in requests
+	model string // the model name in requests
+	// scoped is set for chunks with a cache salt or a LoRA adapter. A router that ignores those fields would
+	// attribute such chunks to the base model or to other tenants.
+	scoped    bool
 	numEvents int
 	payload   []byte
 }
@@ -127,14 +130,9 @@ func (b *batch) encode(load tree.TokenLoader) {
 		for remaining := b.items; len(remaining) > 0; {
 			var items []tree.Item
 			items, remaining = splitByModel(remaining)
-			// An inbound router may be vllm-router, which would attribute the chunks of a tenant or a LoRA adapter to
-			// other tenants, or to the base model.
 			_, adapter := routers.SplitLoRATag(items[0].Model)
-			if !b.group.bestTierOnly && (items[0].Salt != "" || adapter != "") {
-				continue
-			}
 			for _, model := range b.group.requestModels(items[0].Model) {
-				b.encodeMessage(items, model)
+				b.encodeMessage(items, model, adapter != "")
 			}
 		}
 		b.items = nil
@@ -180,7 +178,7 @@ func splitByModel(items []tree.Item) (same, others []tree.Item) {
 
 // encodeMessage appends the messages for items of one model that are all salted or all unsalted. It renames the
 // items to model, which is their name in requests.
-func (b *batch) encodeMessage(items []tree.Item, model string) {
+func (b *batch) encodeMessage(items []tree.Item, model string, isAdapter bool) {
 	for i := range items {
 		items[i].Model = model
 		// llm-d has one table of block hashes for all models, and vLLM's hashes do not cover the model.
@@ -199,12 +197,9 @@ func (b *batch) encodeMessage(items []tree.Item, model string) {
 		events = builder.updateEvents(items, b.group.blockSize)
 	}
 	timestamp := float64(time.Now().UnixMicro()) / 1e6
-	for events := range slices.Chunk(events, maxMessageEvents-len(b.group.preamble)) {
-		if b.group.preamble != nil {
-			events = slices.Concat(b.group.preamble, events)
-		}
+	for events := range slices.Chunk(events, maxMessageEvents) {
 		b.messages = append(b.messages, message{
-			model: model, numEvents: len(events),
+			model: model, scoped: items[0].Salt != "" || isAdapter, numEvents: len(events),
 			payload: kvevents.AppendBatch(newPayload(estimateSize(events)), timestamp, events, b.group.form),
 		})
 	}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/routers"
-	"github.com/kvctrl/kvctrl/internal/routers/kvevents"
 	"github.com/kvctrl/kvctrl/internal/routers/podmap"
 	"github.com/kvctrl/kvctrl/internal/routers/publish/tree"
 )
@@ -30,10 +29,6 @@ func engineBlockHasher(m *podmap.Map) tree.BlockHasher {
 	if err != nil {
 		panic("bug: invalid hash in the pod map: " + err.Error())
 	}
-	words := 1 // vLLM publishes the end of a digest by default
-	if m.Form == kvevents.Digests {
-		words = kvevents.DigestWords
-	}
 	var unpacked []uint32
 	var tokens []int64
 	return func(parentDigest []byte, text routers.PackedTokens) (blockHashes []uint64, digest []byte) {
@@ -46,28 +41,12 @@ func engineBlockHasher(m *podmap.Map) tree.BlockHasher {
 		if parentDigest != nil {
 			h.Continue(parentDigest)
 		}
-		blockHashes = make([]uint64, 0, words*len(tokens)/m.BlockSize)
+		blockHashes = make([]uint64, 0, len(tokens)/m.BlockSize)
 		for _, _, ok := h.Next(); ok; _, _, ok = h.Next() {
 			digest = h.Digest()
-			for word := range slices.Chunk(digest[len(digest)-8*words:], 8) {
-				blockHashes = append(blockHashes, binary.BigEndian.Uint64(word))
-			}
+			blockHashes = append(blockHashes, binary.BigEndian.Uint64(digest[len(digest)-8:]))
 		}
 		return blockHashes, bytes.Clone(digest)
-	}
-}
-
-// hashProof returns events that store one block in GPU memory and remove it again, or nil unless the form is
-// kvevents.Digests. vllm-router credits nothing until it has checked its own hash function on such a block, and forgets
-// the result at every gap. Each message therefore begins with these events.
-func hashProof(m *podmap.Map) []kvevents.Event {
-	if m.Form != kvevents.Digests {
-		return nil
-	}
-	hashes, _ := engineBlockHasher(m)(nil, routers.PackedTokens{Packed: make([]byte, m.BlockSize), Width: 1})
-	return []kvevents.Event{
-		{Kind: kvevents.Stored, Hashes: hashes, Medium: "GPU", Tokens: make([]uint32, m.BlockSize), BlockSize: m.BlockSize},
-		{Kind: kvevents.Removed, Hashes: hashes, Medium: "GPU"},
 	}
 }
 

@@ -2,9 +2,7 @@ package publish
 
 import (
 	"encoding/binary"
-	"encoding/hex"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/routers"
@@ -85,73 +83,5 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		if !slices.Equal(got, want) {
 			t.Errorf("%s: got removals %x, want %x", hash, got, want)
 		}
-	}
-}
-
-// The expected hashes are vLLM's sha256_cbor of the tokens 0 to 255 in blocks of 128, with PYTHONHASHSEED=0.
-func TestDigests_ReachOnlyInboundRouters(t *testing.T) {
-	const (
-		firstHash  = "41b04e727e2efe6a5e35a707a47e3e11872b3215e1056d068d9bde11d7e22ce7"
-		secondHash = "ad8f0385e9091ed10027f18191a8d1e7935ed4a2bf1768f047380def604d3987"
-	)
-	parsed, err := podmap.Parse([]byte("{form: digests, vllm_hash: sha256_cbor@seed=0, block_size: 128}"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	m := mapWithPort("")
-	m.Form, m.EngineHash, m.BlockSize = parsed.Form, parsed.EngineHash, parsed.BlockSize
-	tokens := make([]byte, 256)
-	for i := range tokens {
-		tokens[i] = byte(i)
-	}
-	first, second := chunk("a", 0, on("s1", routers.CPU)), chunk("a", 1, on("s1", routers.CPU))
-	first.Tokens.Packed, second.Tokens.Packed = tokens[:128], tokens[128:]
-	salted := first
-	salted.Salt = "alice"
-	source := newFakeSource()
-	source.update(first, second, salted)
-
-	llmd, endpoint := bindRouter(t, "")
-	llmd.blockSize = m.BlockSize
-	o := Options{Source: source, Map: newFakeMap(m), Connect: []string{endpoint}}
-	nextPorts := watchPorts(&o)
-	awaitPublished(t, startLeader(t, o), 6) // three chunks, for each kind of connection
-	all := []routers.Chunk{first, second, salted}
-	llmd.await(chunksByTopic{topic("p1:80"): all, topic("p2:80"): all})
-
-	port, _ := nextPorts()
-	router := connectRouter(t, port)
-	// next returns the events of the next message, after the proof of the hash function.
-	next := func() ([]kvevents.Event, string) {
-		frames, err := router.socket.RecvMessageBytes(0)
-		var b kvevents.Batch
-		if err != nil || b.Read(frames[2]) != nil || b.Lost > 0 || len(b.Events) < 3 {
-			t.Fatalf("got frames %q and error %v, want a proof and other events", frames, err)
-		}
-		if stored, removed := b.Events[0], b.Events[1]; stored.Kind != kvevents.Stored || stored.HasParent ||
-			removed.Kind != kvevents.Removed || stored.Medium != "GPU" || removed.Medium != "GPU" ||
-			len(stored.Hashes) != 1 || !slices.Equal(stored.Hashes, removed.Hashes) {
-			t.Errorf("got %+v and %+v, want the store and the removal of one GPU block", stored, removed)
-		}
-		return b.Events[2:], hex.EncodeToString(frames[2])
-	}
-	field := func(name, value string) string { return hex.EncodeToString([]byte(name)) + value }
-	events, payload := next()
-	stores := slices.DeleteFunc(events, func(e kvevents.Event) bool { return e.Kind != kvevents.Stored })
-	if len(stores) != 2 || stores[1].Attention != "full_attention" {
-		t.Errorf("got stores %+v, want the two unsalted chunks, with full attention", stores)
-	}
-	for _, want := range []string{field("block_hashes", "91c420"+firstHash), field("block_hashes", "91c420"+secondHash),
-		field("parent_block_hash", "c420"+firstHash), field("BlockStored\xa9group_idx", "00")} {
-		if !strings.Contains(payload, want) {
-			t.Errorf("got the message %s, want %s in it", payload, want)
-		}
-	}
-
-	second.Copies = nil
-	source.update(second)
-	_, payload = next()
-	if want := field("BlockRemoved\xa9group_idx\x00\xacblock_hashes", "91c420"+secondHash); !strings.Contains(payload, want) {
-		t.Errorf("got the message %s, want %s in it", payload, want)
 	}
 }

@@ -89,7 +89,6 @@ func (b *eventBuilder) addStores(item *tree.Item, index, blockSize int) {
 		Tokens: slices.Clip(b.tokens[firstToken:]), Hashes: slices.Clip(b.hashes[firstHash:])}
 	if item.Parent != "" {
 		stored.Parent, stored.HasParent = b.previousBlock, true
-		stored.ParentDigest = item.ParentNames[max(len(item.ParentNames)-kvevents.DigestWords, 0):]
 		if b.previous != (routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Parent}) {
 			stored.Parent = parentBlockHash(item)
 		}

@@ -95,7 +95,7 @@ func (p *Publisher) Serve(ctx context.Context) error {
 	reloadMap := func() {
 		mapChanged = p.opts.Map.Changed()
 		m := p.effectiveMap()
-		if m.BlockSize != applied.BlockSize || m.EngineHash != applied.EngineHash || m.Form != applied.Form {
+		if m.BlockSize != applied.BlockSize || m.EngineHash != applied.EngineHash {
 			stopFollowing()
 			stopFollowing = p.startFollowing(ctx, m, fail)
 		}
@@ -146,8 +146,8 @@ func hasEventPorts(m *podmap.Map) bool {
 	return false
 }
 
-// startFollowing replaces the tree with an empty one for the map's block size, hash and form, and fills it
-// from the source until stop is called. The next applyMap creates new pod groups, so sessions retract everything
+// startFollowing replaces the tree with an empty one for the map's block size and hash, and fills it from
+// the source until stop is called. The next applyMap creates new pod groups, so sessions retract everything
 // that they published from the old tree.
 func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail context.CancelCauseFunc) (stop func()) {
 	t := tree.NewLazy(m.BlockSize, engineBlockHasher(m), p.opts.Source.TokenIDs)

@@ -244,11 +244,16 @@ func (s *session) nextBatch(st *stream) (b *batch, reachedEnd bool) {
 // stripBrackets formats an IPv6 address and port as llm-d does, without brackets.
 var stripBrackets = strings.NewReplacer("[", "", "]", "")
 
-// send sends a message to the router, unless the router has not subscribed to the message's topic. If sending takes
-// longer than sendTimeout, the connection is closed.
+// send sends a message to the router, unless the router has not subscribed to the message's topic. On an inbound
+// connection, send also skips messages about chunks with a cache salt or a LoRA adapter, because the router may ignore
+// those fields and would then attribute the chunks to other tenants or to the base model. A skipped message is not an
+// error. If sending takes longer than sendTimeout, the connection is closed.
 func (s *session) send(st *stream, m message) error {
 	topic := "kv@" + stripBrackets.Replace(st.pod) + "@" + m.model
 	if s.isInbound() {
+		if m.scoped {
+			return nil // the router may be vllm-router, which would offer these chunks to all tenants
+		}
 		topic = s.inboundPod.Topic
 	}
 	if !s.subscriptions.matches(topic) {

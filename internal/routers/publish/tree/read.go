@@ -16,7 +16,7 @@ type Item struct {
 	Hash        string
 	// Blocks is the number of router blocks in the chunk.
 	Blocks int
-	// Names holds what the tree's BlockHasher computed for the blocks, or is nil.
+	// Names holds the block hashes that the tree's BlockHasher computed, or is nil.
 	Names []uint64
 
 	// First is the set of tiers from which the reader must remove the chunk before storing it.

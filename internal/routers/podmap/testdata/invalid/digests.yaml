@@ -1,3 +1,0 @@
-#! line 2: with form: digests, vllm_hash must be sha256_cbor, or absent
-form: digests
-vllm_hash: sha256
