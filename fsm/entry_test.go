@@ -169,7 +169,7 @@ func invalidBodies() []invalidEntry {
 		{
 			name:        "level of a newer build",
 			entry:       EncodeRaiseLevel(registry.NewestLevel + 1),
-			want:        "format level 14, this build knows 1 to 13",
+			want:        "format level 15, this build knows 1 to 14",
 			wantUnknown: true,
 		},
 		{name: "initial level", entry: EncodeRaiseLevel(registry.Level1), want: "format level 1 is never written"},

@@ -122,6 +122,7 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v11", registry.Level11, raised(registry.Level11)},
 		{"small.v12", registry.Level12, raised(registry.Level12)},
 		{"small.v13", registry.Level13, raised(registry.Level13)},
+		{"small.v14", registry.Level14, raised(registry.Level14)},
 	} {
 		file := filepath.Join("testdata", "snapshots", tt.name+".golden")
 		source, _ := newFSM(t)

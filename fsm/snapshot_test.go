@@ -297,7 +297,7 @@ func TestRestore_RejectsInconsistentSections(t *testing.T) {
 		{"other file", "not a kvctrl snapshot", snapshotParts{make([]byte, 100)}},
 		{"no level", "format level 0 is not valid", valid.withHeaderByte(headerLevelOffset, 0)},
 		{"other level", "digest", valid.withHeaderByte(headerLevelOffset, 2).withState(stateWithoutVersion)},
-		{"newer level", "format level 14, this build knows 1 to 13: a newer build wrote it",
+		{"newer level", "format level 15, this build knows 1 to 14: a newer build wrote it",
 			valid.withHeaderByte(headerLevelOffset, registry.NewestLevel+1)},
 		{"other plane", "plane 1", valid.withHeaderByte(headerPlaneOffset, 1)},
 		{"other key width", "keys of 32 bytes", valid.withHeaderByte(headerKeyWidthOffset, 32)},

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -74,12 +74,16 @@ func namedFromBody(body rest.Values, needPrompt ...string) (named namedChunks, e
 	return named, nil
 }
 
-// keys returns a key for each chunk and rank.
-func (n namedChunks) keys() (keys []chunks.Key) {
-	for _, group := range n.groups {
-		keys = append(keys, group.Keys()...)
+// counted returns the chunks in the form in which they are pinned and released.
+func (n namedChunks) counted() []directory.NamedChunks {
+	all := make([]directory.NamedChunks, len(n.groups))
+	for i, group := range n.groups {
+		all[i] = directory.NamedChunks{
+			Scope: directory.PinScope{Namespace: group.Namespace, World: group.World},
+			Width: group.Width, Hashes: group.Hashes, OtherRanks: group.Ranks[group.World:],
+		}
 	}
-	return keys
+	return all
 }
 
 func errTooManyKeys(numKeys int) error {

@@ -26,6 +26,7 @@ type pinObjectJSON struct {
 	Chunks  int          `json:"chunks"`
 	Stored  *int         `json:"stored,omitempty"` // the chunks that are stored; omitted for legacy pins
 	Count   int64        `json:"pin_count"`
+	Created rest.Seconds `json:"created_at,omitempty"`    // omitted if unknown
 	Expires rest.Seconds `json:"expires_at,omitempty"`    // omitted if the pin has no TTL
 	Renew   int64        `json:"renew_seconds,omitempty"` // the TTL that restarts whenever an engine reads the prompt
 }
@@ -47,6 +48,7 @@ func (s *Server) describePin(pin directory.PinInfo) pinObjectJSON {
 		Chunks:  pin.Chunks,
 		Stored:  stored,
 		Count:   pin.Count,
+		Created: rest.Seconds(pin.CreatedAt),
 		Expires: rest.Seconds(pin.Until * 1e6),
 		Renew:   pin.Renew,
 	}

@@ -6,14 +6,12 @@ import (
 	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/kvctrl/kvctrl/coordinator/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
-	"github.com/kvctrl/kvctrl/internal/syncutil/turns"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
 )
@@ -27,9 +25,6 @@ type Server struct {
 	prompts *prompts.Finder
 	// largeDecodeSlots is a semaphore that limits how many large POST /events bodies are decoded concurrently.
 	largeDecodeSlots chan struct{}
-	// keyReleases orders the releases by keys on the leader, with a queue for each chunk hash.
-	keyReleases          turns.Queues[string, struct{}]
-	forwardedKeyReleases *semaphore.Weighted // see maxForwardedKeyReleases
 
 	// Caches of expensive responses.
 	footprintCache    footprintCache
@@ -77,8 +72,6 @@ func New(o Options) (*Server, error) {
 		lookupCounters:   newLookupCounters(),
 		eventCommits:     histogram.New(commitBuckets...),
 		largeDecodeSlots: make(chan struct{}, max(1, cores-1)), // One core stays free for heartbeats.
-
-		forwardedKeyReleases: semaphore.NewWeighted(maxForwardedKeyReleases),
 	}
 	if hasher, err := tokens.New(o.HashAlgorithm, lmcache.DefaultChunkSize); err == nil { // The options were validated.
 		o.Directory.Prefixes().SetHash(hasher.Next)

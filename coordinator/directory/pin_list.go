@@ -4,6 +4,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // PinInfo describes a pin object or a group of legacy pins.
@@ -17,11 +18,14 @@ type PinInfo struct {
 	Count  int64        // highest pin count of a chunk; 0 for a lease
 	Until  int64        // expiry in Unix seconds; 0 for a pin without a TTL
 	Renew  int64        // TTL in seconds that a read restarts; 0 for no renewal
+
+	CreatedAt registry.Micros // 0 if unknown
 }
 
 // info summarizes the pin object for listings.
 func (o *PinObject) info() PinInfo {
-	info := PinInfo{ID: o.ID, Kind: o.Kind, Scope: *o.Scope, Prompt: o.Prompt, Until: o.Until, Renew: o.Renew}
+	info := PinInfo{ID: o.ID, Kind: o.Kind, Scope: *o.Scope, Prompt: o.Prompt, Until: o.Until, Renew: o.Renew,
+		CreatedAt: o.CreatedAt}
 	switch {
 	case o.Kind == PinCounted:
 		for _, count := range o.Counts {

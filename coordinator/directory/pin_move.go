@@ -51,6 +51,7 @@ func (t *pinTable) mayMove(o *PinObject, r *PinRequest, hashes []byte) bool {
 // movedPin returns a named pin with the prompt of a request. It keeps its age and its TTL. The caller holds d.mu.
 func (d *Directory) movedPin(old *PinObject, r *PinRequest, payload []byte) PinObject {
 	o := d.newPinObject(r, payload, old.Created)
+	o.CreatedAt = old.CreatedAt
 	o.Until = old.Until
 	o.Renew = old.Renew
 	return o

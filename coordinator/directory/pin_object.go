@@ -6,6 +6,7 @@ import (
 	"iter"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // Limits of pin objects. All replicas must use the same values.
@@ -40,6 +41,13 @@ func (s *PinScope) Keys(hash []byte) iter.Seq[chunks.Key] {
 			}
 		}
 	}
+}
+
+// withoutSuffix returns the scope without the plugin's suffix in its tags.
+func (s *PinScope) withoutSuffix() PinScope {
+	wider := *s
+	wider.Tags = s.Tags.WithoutSuffix()
+	return wider
 }
 
 // sizeBytes returns how much of MaxPinBytes the scope uses.
@@ -136,6 +144,8 @@ type PinObject struct {
 
 	Created uint64 // pin revision of the request that created the object
 	Updated uint64 // pin revision of the latest request that pinned it
+	// CreatedAt is the time of the request that created the object. It is 0 if that was below format level 14.
+	CreatedAt registry.Micros
 }
 
 // PinSource is the input from which a pin's hashes were computed. It lets the directory rehash a pin that was made
@@ -209,4 +219,6 @@ type PinnedChunk struct {
 	leases int64 // number of objects with a TTL that name the chunk
 	// exactPins is the part of pins that comes from objects with ExactTags.
 	exactPins int64
+	// holders lists the counted pins that have a count of the chunk. It changes in place, so captures must not read it.
+	holders countHolders
 }

@@ -154,7 +154,7 @@ func (d *Directory) releaseTarget(r *ReleaseRequest) PinStatus {
 	hashes := slices.Collect(slices.Chunk(o.Hashes, o.Width))
 	switch o.Kind {
 	case PinCounted:
-		d.decrementCounts(o.Scope, hashes, o, r.Revision)
+		return d.releasePromptCounts(o.Scope, hashes, o, r.Revision)
 	case PinLease:
 		t.release(o, r.Revision)
 		d.endLegacyLease(o.Scope, hashes, r.SharedChunks) // the lease may have been refreshed across the upgrade
@@ -177,10 +177,7 @@ func (d *Directory) releaseKeys(r *ReleaseRequest, hashes [][]byte) PinStatus {
 		t.history.add(expiry, PinNotFound)
 		return PinNotFound
 	}
-	if d.decrementCounts(&r.Scope, hashes, nil, r.Revision) {
-		return PinOK
-	}
-	return PinNotFound
+	return d.releasePromptCounts(&r.Scope, hashes, nil, r.Revision)
 }
 
 // releaseForced applies a ReleaseForced request to the prompt with the given chunk hashes: it releases the prompt's pin
@@ -192,10 +189,14 @@ func (d *Directory) releaseForced(r *ReleaseRequest, hashes [][]byte) PinStatus 
 			t.release(o, r.Revision)
 		}
 	}
-	for _, o := range t.countedWithPrefix(&r.Scope, hashes, r.Revision) {
-		counts := slices.Clone(o.Counts)
-		clear(counts[:commonChunks(o, hashes)])
-		t.setCounts(o, counts)
+	if d.AtLevel14() {
+		t.clearCounts(&r.Scope, hashes, r.Revision)
+	} else {
+		for _, o := range t.countedWithPrefix(&r.Scope, hashes, r.Revision) {
+			counts := slices.Clone(o.Counts)
+			clear(counts[:commonChunks(o, hashes)])
+			t.setCounts(o, counts)
+		}
 	}
 	d.endLegacyLease(&r.Scope, hashes, r.SharedChunks)
 	for _, hash := range hashes {
@@ -217,9 +218,8 @@ func (t *pinTable) release(o *PinObject, revision uint64) {
 	}
 }
 
-// decrementCounts takes one count from each chunk of a prompt, and reports whether any chunk had one. LMCache counts
-// per key, so a chunk for which own has no count loses one from another counted pin, or else from a legacy pin. own is
-// the prompt's counted pin, or nil.
+// decrementCounts is releasePromptCounts below format level 14. It reports whether any chunk had a count. It reaches
+// only the legacy pins of the scope itself, and skips the counted pins that are newer than the revision.
 func (d *Directory) decrementCounts(scope *PinScope, hashes [][]byte, own *PinObject, revision uint64) (changed bool) {
 	t := &d.pinTable
 	decremented := make([]bool, len(hashes))
@@ -248,7 +248,7 @@ func (d *Directory) decrementCounts(scope *PinScope, hashes [][]byte, own *PinOb
 		takeFrom(o)
 	}
 	for i, hash := range hashes {
-		if !decremented[i] && d.reduceLegacyCounts(scope, hash, func(count int64) int64 { return count - 1 }) {
+		if !decremented[i] && d.reduceLegacyCounts(scope, hash, lessOne) {
 			changed = true
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // PinStatus is the outcome of a pin or release request. With any status but PinOK, no pin has changed.
@@ -62,6 +63,9 @@ type PinRequest struct {
 	// Skipped is the number of leading hashes that Payload leaves out, because the pin with ID has them. The payload
 	// then begins with a hash that the pin has too.
 	Skipped int64
+
+	// At is the time of the request. It is 0 below format level 14.
+	At registry.Micros
 }
 
 // PinResult is the result of a PinRequest. The result of a duplicate has the original Status, and describes the object
@@ -222,15 +226,16 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 func (d *Directory) newPinObject(r *PinRequest, payload []byte, revision uint64) PinObject {
 	hashes := r.hashes(payload)
 	o := PinObject{
-		ID:      r.ID,
-		Kind:    r.kind(),
-		Scope:   d.pinTable.sharedScope(r.Scope),
-		Prompt:  r.Prompt,
-		Width:   r.Width,
-		Hashes:  hashes,
-		Until:   r.Until,
-		Renew:   r.Renew,
-		Created: revision,
+		ID:        r.ID,
+		Kind:      r.kind(),
+		Scope:     d.pinTable.sharedScope(r.Scope),
+		Prompt:    r.Prompt,
+		Width:     r.Width,
+		Hashes:    hashes,
+		Until:     r.Until,
+		Renew:     r.Renew,
+		Created:   revision,
+		CreatedAt: r.At,
 	}
 	if o.Scope == nil {
 		o.Scope = new(r.Scope)

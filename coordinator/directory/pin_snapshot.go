@@ -3,6 +3,7 @@ package directory
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 )
 
@@ -112,7 +113,9 @@ func (t *pinTable) loadObjects(s *PinState) error {
 		owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
 		duplicate := t.holderOfID(o.Scope.Salt, o.ID) != nil || t.unnamedObject(owner, o.Kind) != nil
 		duplicateScope := shared != nil && shared != o.Scope
-		impossibleRevision := o.Created == 0 || o.Created > s.Revision
+		_, isRevisionTaken := t.counted[o.Created]
+		impossibleRevision := o.Created == 0 || o.Created > min(s.Revision, math.MaxInt64) ||
+			o.Kind == PinCounted && isRevisionTaken
 		if duplicate || duplicateScope || impossibleRevision {
 			return fmt.Errorf("pin %q has a duplicate ID, prompt or scope, or an impossible revision", o.ID)
 		}

@@ -20,6 +20,7 @@ type pinTable struct {
 	scopes    map[PinScope]*scopeUse    // the interned scopes
 	tenants   map[string][]string       // ID -> salts of the tenants that use it, in no particular order
 	unnamed   map[ownerKind]string      // ID of a prompt's PinCounted or PinLease object
+	counted   map[uint64]pinKey         // PinObject.Created -> the PinCounted object
 	named     map[pinOwner][]string     // IDs of a prompt's PinNamed objects, oldest first
 	expiries  map[int64]map[pinKey]bool // Unix seconds -> the objects that expire then
 	renewable map[string][]pinKey       // hash of the last chunk -> the objects that a read renews
@@ -70,6 +71,7 @@ func (t *pinTable) init() {
 	t.scopes = map[PinScope]*scopeUse{}
 	t.tenants = map[string][]string{}
 	t.unnamed = map[ownerKind]string{}
+	t.counted = map[uint64]pinKey{}
 	t.named = map[pinOwner][]string{}
 	t.expiries = map[int64]map[pinKey]bool{}
 	t.renewable = map[string][]pinKey{}
@@ -203,6 +205,9 @@ func (t *pinTable) referenceChunks(o *PinObject, sign int64) {
 		} else {
 			chunk.pins += sign * o.count(i)
 		}
+		if o.Kind == PinCounted {
+			chunk.holders.update(o, i, sign)
+		}
 		if o.ExactTags {
 			chunk.exactPins += sign * o.count(i)
 		}
@@ -227,6 +232,9 @@ func (t *pinTable) setLeasedBytes(chunk *PinnedChunk, bytes int64) {
 // indexOwner adds a pin object to the index of its prompt's objects.
 func (t *pinTable) indexOwner(o *PinObject) {
 	owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
+	if o.Kind == PinCounted {
+		t.counted[o.Created] = o.key()
+	}
 	if o.Kind != PinNamed {
 		t.unnamed[ownerKind{pinOwner: owner, kind: o.Kind}] = o.ID
 		return
@@ -245,6 +253,9 @@ func (t *pinTable) indexOwner(o *PinObject) {
 // unindexOwner removes a pin object from the index of its prompt's objects.
 func (t *pinTable) unindexOwner(o *PinObject) {
 	owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
+	if o.Kind == PinCounted {
+		delete(t.counted, o.Created)
+	}
 	if o.Kind == PinNamed {
 		removeFromList(t.named, owner, o.ID)
 	} else {
@@ -296,7 +307,7 @@ func (t *pinTable) cancelExpiry(key pinKey, until int64) {
 }
 
 // addCount adds to a counter in a map, and deletes counters that reach zero.
-func addCount[N int | int64](counts map[string]N, key string, delta N) {
+func addCount[K comparable, N int | int64](counts map[K]N, key K, delta N) {
 	counts[key] += delta
 	if counts[key] == 0 {
 		delete(counts, key)

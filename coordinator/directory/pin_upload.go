@@ -54,6 +54,13 @@ func (d *Directory) UploadPinData(part PinUpload, offset int64) PinStatus {
 	return PinOK
 }
 
+// TakePinPayload is takePayload for an entry whose payload needs decoding.
+func (d *Directory) TakePinPayload(p PinPayload) (data []byte, ok bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.pinTable.takePayload(p)
+}
+
 // takePayload returns a copy of a request's payload and removes its upload. It reports false if the upload is missing
 // or incomplete.
 func (t *pinTable) takePayload(p PinPayload) (data []byte, ok bool) {

@@ -275,10 +275,12 @@ type replica struct {
 	index uint64
 }
 
-func newReplica() *replica {
+func newReplica() *replica { return newReplicaAt(registry.NewestLevel) }
+
+func newReplicaAt(level int) *replica {
 	p := Plane{&directory.Directory{}}
 	r := &replica{FSM: fsm.New(fsm.Options{Planes: []fsm.Plane{p}, Registry: registry.Options{Shards: 1}}), plane: p}
-	r.apply(fsm.EncodeRaiseLevel(registry.NewestLevel))
+	r.apply(fsm.EncodeRaiseLevel(level))
 	return r
 }
 

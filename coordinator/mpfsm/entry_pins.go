@@ -9,10 +9,11 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file has the entries for pin objects, which need format level 4. Their version 5 needs level 5, and
-// version 6, which covers every world size, needs level 6.
+// This file has the entries for pin objects, which need format level 4. Their version 5 needs level 5,
+// version 6, which covers every world size, level 6, and version 8, which has the time of a pin, level 14.
 
 const (
 	// maxInlinePayload is the number of payload bytes in one entry. It leaves room for the largest scope and ID.
@@ -68,7 +69,11 @@ type pinRequest directory.PinRequest
 
 // EncodePin returns the entry that creates or extends a pin object. SplitPinPayload provides the payload.
 func EncodePin(r directory.PinRequest) []byte {
-	return encode(TypePin, pinVersion(r.Level5, r.Scope.World == directory.AnyWorld), (*pinRequest)(&r))
+	version := pinVersion(r.Level5, r.Scope.World == directory.AnyWorld)
+	if r.At != 0 {
+		version = version8
+	}
+	return encode(TypePin, version, (*pinRequest)(&r))
 }
 
 // DecodePinResult reads the result of an entry from EncodePin.
@@ -89,6 +94,9 @@ func (r *pinRequest) fields(f *codec.Fields) {
 	entryScope(f, &r.Scope)
 	f.Array16((*[16]byte)(&r.Prompt))
 	pinTTL(f, &r.Until, &r.Renew)
+	if f.Version >= version8 {
+		pinTime(f, &r.At)
+	}
 
 	share := math.Float64bits(r.LeaseShare)
 	f.Fixed(&share)
@@ -158,7 +166,7 @@ func pinVersion(level5, anyWorld bool) int {
 // pinLevel reads from the version of a pin or release request whether it was written at format level 5.
 func pinLevel(f *codec.Fields, level5 *bool) {
 	requireVersion3(f)
-	f.Require(f.Version != version4, "version %d of a pin entry does not exist", version4)
+	f.Require(f.Version != version4 && f.Version != version7, "version %d of a pin entry does not exist", f.Version)
 	if f.In != nil {
 		*level5 = f.Version >= version5
 	}
@@ -183,16 +191,22 @@ func pinScope(f *codec.Fields, s *directory.PinScope) {
 }
 
 // entryScope is the scope in an entry. It covers every world size in version 6, and names one in earlier versions.
+// Later ones allow both.
 func entryScope(f *codec.Fields, s *directory.PinScope) {
 	pinScope(f, s)
-	f.Require((s.World == directory.AnyWorld) == (f.Version >= version6), "world size %d in version %d", s.World,
-		f.Version)
+	f.Require(f.Version > version6 || (s.World == directory.AnyWorld) == (f.Version == version6),
+		"world size %d in version %d", s.World, f.Version)
 }
 
 func pinTTL(f *codec.Fields, until, renew *int64) {
 	pinSeconds(f, "expiry", until)
 	pinSeconds(f, "renewal", renew)
 	f.Require(*until != 0 || *renew == 0, "renewal of a pin without a TTL")
+}
+
+func pinTime(f *codec.Fields, at *registry.Micros) {
+	codec.Ints(f, at)
+	f.Require(*at != 0, "a pin at time 0")
 }
 
 func pinSeconds(f *codec.Fields, what string, seconds *int64) {
@@ -203,13 +217,17 @@ func pinSeconds(f *codec.Fields, what string, seconds *int64) {
 // pinPayload is a payload of at least one hash, followed by tokenBytes bytes of token IDs.
 func pinPayload(f *codec.Fields, width *int, p *directory.PinPayload, tokenBytes int64) {
 	f.Small("bytes in a hash", chunks.MaxHash, width)
+	payloadFields(f, p)
+	requireHashes(f, p.Uploaded+int64(len(p.Inline))-tokenBytes, *width)
+}
+
+func payloadFields(f *codec.Fields, p *directory.PinPayload) {
 	f.Count("uploaded bytes", &p.Uploaded)
 	f.Require(p.Uploaded <= directory.MaxPinUploadBytes, "%d uploaded bytes", p.Uploaded)
 	if p.Uploaded > 0 {
 		f.Fixed(&p.Upload)
 	}
 	f.Bytes("payload", fsm.MaxEntry, &p.Inline)
-	requireHashes(f, p.Uploaded+int64(len(p.Inline))-tokenBytes, *width)
 }
 
 func requireHashes(f *codec.Fields, size int64, width int) {

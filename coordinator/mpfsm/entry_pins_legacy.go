@@ -1,6 +1,8 @@
 package mpfsm
 
 import (
+	"iter"
+
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -31,23 +33,32 @@ func EncodePins(idempotencyKey uint64, keys []chunks.Key, change int) []byte {
 	return encode(TypePins, oldestVersionFor(directory.Batch{Families: p.families}), &p)
 }
 
-// SplitPinKeys divides keys into parts that each fit into an entry from EncodePins.
-func SplitPinKeys(keys []chunks.Key) (parts [][]chunks.Key) {
+// SplitPinKeys divides keys into parts that each fit into an entry from EncodePins. A part is valid only until the next
+// one is yielded.
+func SplitPinKeys(keys iter.Seq[chunks.Key]) iter.Seq[[]chunks.Key] {
 	const maxNameBytes = 256 << 10
-	families := map[chunks.Family]bool{}
-	start, nameBytes := 0, 0
-	for i, key := range keys {
-		if family, _ := key.Family(); !families[family] {
-			families[family] = true
-			nameBytes += len(key.Model) + len(key.Salt) + len(key.Tags)
+	return func(yield func([]chunks.Key) bool) {
+		var part []chunks.Key
+		families := map[chunks.Family]bool{}
+		nameBytes := 0
+		for key := range keys {
+			part = append(part, key)
+			if family, _ := key.Family(); !families[family] {
+				families[family] = true
+				nameBytes += len(key.Model) + len(key.Salt) + len(key.Tags)
+			}
+			if len(part) == MaxPinned || nameBytes >= maxNameBytes {
+				if !yield(part) {
+					return
+				}
+				part, nameBytes = part[:0], 0
+				clear(families)
+			}
 		}
-		if end := i + 1; end == len(keys) || end-start == MaxPinned || nameBytes >= maxNameBytes {
-			parts = append(parts, keys[start:end])
-			start, nameBytes = end, 0
-			clear(families)
+		if len(part) > 0 {
+			yield(part)
 		}
 	}
-	return parts
 }
 
 // DecodePins decodes the result of an entry from EncodePins. The error is ErrFull if the entry changed nothing because

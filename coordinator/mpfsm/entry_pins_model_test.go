@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/testutil"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // modelPrompts have one chunk per letter, and share prefixes. A chunk is identified by the prefix that ends with it.
@@ -26,6 +27,7 @@ type modelPin struct {
 type pinModel struct {
 	*pinFixture
 	rand    *rand.Rand
+	level14 bool
 	now     int64
 	pins    []*modelPin      // oldest first
 	counts  map[string]int64 // chunk -> LMCache's pin count
@@ -35,7 +37,7 @@ type pinModel struct {
 
 // TestPinObjects_MatchModel checks after every step that each acknowledged pin exists and protects its chunks, that
 // nothing else is protected, and that neither late entries nor restores from snapshots change any of this. The
-// runs upgrade to format level 5 at different steps, or not at all.
+// runs upgrade to the format levels 5 and 14 at different steps, or not at all.
 func TestPinObjects_MatchModel(t *testing.T) {
 	seeds := uint64(40)
 	if !testutil.Long() {
@@ -53,6 +55,8 @@ func TestPinObjects_MatchModel(t *testing.T) {
 			for step := range 300 {
 				upgradeStep := 100 * int(seed%4) // 300 is never reached
 				m.level5 = step >= upgradeStep
+				m.level14 = step >= upgradeStep+100*int(seed/4%2)
+				m.dir.Level, m.follower.plane.Directory.Level = m.level, m.level
 				m.step()
 				m.check()
 			}
@@ -63,12 +67,21 @@ func TestPinObjects_MatchModel(t *testing.T) {
 	}
 }
 
+func (m *pinModel) level() int {
+	if m.level14 {
+		return registry.Level14
+	}
+	return registry.Level13
+}
+
 // step performs one random operation.
 func (m *pinModel) step() {
 	prompt := modelPrompts[m.rand.IntN(len(modelPrompts))]
 	id := fmt.Sprint("id", m.rand.IntN(5))
 	until := m.now + 1 + m.rand.Int64N(30)
 	switch op := m.rand.IntN(20); {
+	case m.level14 && m.rand.IntN(4) == 0:
+		m.changeByKeys(op < 13)
 	case op < 2:
 		m.pinCounted(prompt)
 	case op < 4:
@@ -114,6 +127,27 @@ func (m *pinModel) pinCounted(prompt string) {
 	for i := range prompt {
 		m.counts[prompt[:i+1]]++
 	}
+}
+
+// changeByKeys pins or releases some chunks, which need not form a prompt.
+func (m *pinModel) changeByKeys(release bool) {
+	var named []string
+	status := directory.PinNotFound
+	for _, i := range m.rand.Perm(len(modelPrompts))[:1+m.rand.IntN(4)] {
+		chunk := modelPrompts[i]
+		named = append(named, chunk)
+		switch {
+		case !release:
+			m.counts[chunk]++
+			status = directory.PinOK
+		case m.counts[chunk] > 0:
+			m.counts[chunk]--
+			status = directory.PinOK
+		}
+	}
+	entry := m.keyCounts(release, named...)
+	m.wantStatus(entry, status)
+	m.late = append(m.late, entry)
 }
 
 // pinObject creates or extends a named pin, or an anonymous lease if id is empty. The request's first attempt is

@@ -42,6 +42,7 @@ const (
 	TypeL1Repair         = fsm.TypePlane + 25
 	TypeAdoption         = fsm.TypePlane + 26
 	typePurgeStep        = fsm.TypePlane + 30
+	typeKeyCounts        = fsm.TypePlane + 35
 )
 
 const (
@@ -61,6 +62,8 @@ const (
 	version6 = 6
 	// version7 is the version of entries and snapshot blocks that need format level 7.
 	version7 = 7
+	// version8 is the version of entries that need format level 14.
+	version8 = 8
 )
 
 // entry is the decoded body of a log entry.
@@ -95,7 +98,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeJobPrompt:        {version3, func() entry { return new(jobPrompt) }},
 	TypeUpdateJob:        {version7, func() entry { return new(updateJob) }},
 	TypeControlJob:       {version3, func() entry { return new(controlJob) }},
-	TypePin:              {version6, func() entry { return new(pinRequest) }},
+	TypePin:              {version8, func() entry { return new(pinRequest) }},
 	TypePinRelease:       {version6, func() entry { return new(releaseRequest) }},
 	TypePinUpload:        {version3, func() entry { return new(pinUpload) }},
 	TypeIssueTicket:      {version3, func() entry { return new(issueTicket) }},
@@ -106,6 +109,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeAdoption:         {version3, func() entry { return new(adoption) }},
 	typePurgeStep:        {version5, func() entry { return new(purgeStep) }},
 	typeVanished:         {version6, func() entry { return new(changeVanished) }},
+	typeKeyCounts:        {version8, func() entry { return new(keyCounts) }},
 }
 
 // encode returns the complete log entry for a body, in the given version of its type.
@@ -142,6 +146,8 @@ func (Plane) Since(_ fsm.Type, v uint8) int {
 		return registry.Level6
 	case version7:
 		return registry.Level7
+	case version8:
+		return registry.Level14
 	}
 	return fsm.PlaneLevel
 }

@@ -124,7 +124,7 @@ func newCharacters() *replica {
 	salted.Families[0].Salt = emoji
 	onOtherServer.Holder.Instance = emoji
 	onOtherServer.Families[0].Tags = chunks.NewTags(map[string]string{"a": emoji})
-	r := newReplica()
+	r := newReplicaAt(registry.Level13) // The digest covers the level.
 	r.apply(oldEvents(0, []directory.Batch{plain, salted, onOtherServer}))
 	return r
 }

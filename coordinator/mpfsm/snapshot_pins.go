@@ -149,9 +149,12 @@ func (c *pinCodec) object(f *codec.Fields, o *directory.PinObject) {
 		codec.List(f, "weights", 2, &o.Weights, func(run *directory.WeightRun) { f.Int(&run.Chunks, &run.Bytes) })
 	}
 
-	hasSource := o.Source != nil
-	f.Flags(&hasSource, &o.ExactTags)
+	hasSource, hasTime := o.Source != nil, o.CreatedAt != 0
+	f.Flags(&hasSource, &o.ExactTags, &hasTime)
 	f.Require(!o.ExactTags || o.Kind == directory.PinCounted, "pin %q has exact tags but is not counted", o.ID)
+	if hasTime {
+		pinTime(f, &o.CreatedAt)
+	}
 	if !hasSource {
 		return
 	}

@@ -72,7 +72,7 @@ func Merge(selections []Selection) (all Selection) {
 func (c *Commander) Delete(ctx context.Context, r Request, selections ...Selection) (Removed, error) {
 	selection := Merge(selections)
 	job := r.operation()
-	var pins pinnedPrompt
+	pins := pinnedPrompt{byKeys: len(r.Named) > 0}
 	deleted := map[chunks.Name]bool{}
 	if r.Force {
 		pins.digest = directory.DigestPrompt(r.Prompt.Tokens)

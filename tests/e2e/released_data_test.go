@@ -311,13 +311,13 @@ func zeroFields(v reflect.Value) []string {
 	return out
 }
 
-// TestReleased_BackupsRestore restores the backup of every format level into an empty directory, and into a running
-// cluster. Both must serve its chunks and quotas at the newest level.
+// TestReleased_BackupsRestore restores the backup of every released format level into an empty directory, and into a
+// running cluster. Both must serve its chunks and quotas at the newest level.
 //
 //test:tier gate
 func TestReleased_BackupsRestore(t *testing.T) {
 	t.Parallel()
-	for level := registry.Level2; level <= registry.NewestLevel; level++ {
+	for level := registry.Level2; level <= previousLevel; level++ {
 		t.Run(fmt.Sprint("level ", level), func(t *testing.T) {
 			t.Parallel()
 			name := fmt.Sprint("../../testdata/backups/level", level)

@@ -19,8 +19,8 @@ import (
 var nextFormat = []struct{ file, line, becomes string }{
 	{ // Add the level.
 		file:    "registry/level.go",
-		line:    "\tNewestLevel = Level13\n",
-		becomes: "\tnextLevel = Level13 + 1\n\tNewestLevel = nextLevel\n",
+		line:    "\tNewestLevel = Level14\n",
+		becomes: "\tnextLevel = Level14 + 1\n\tNewestLevel = nextLevel\n",
 	},
 	{ // Add the field.
 		file:    "registry/state.go",

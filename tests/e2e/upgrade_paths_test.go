@@ -173,6 +173,8 @@ func TestUpgrade_FromOldLevels(t *testing.T) {
 		c := startOldCluster(t, release015, registry.Level5)
 		c.terminate(c.replicas...)
 		c.relaunch(today, nil, c.replicas...)
+		c.Await()
+		c.awaitLevel(registry.NewestLevel)
 		c.wantWhole(registry.NewestLevel)
 
 		join := []string{"--join", c.urls()}

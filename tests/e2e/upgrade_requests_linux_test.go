@@ -13,10 +13,10 @@ import (
 
 // These tests stand where users do: behind the load balancer, with clients that never retry.
 
-// rollForward upgrades a cluster of the previous release, and calls settle after each restart.
+// rollForward upgrades a cluster of the previous release at its format level, and calls settle after each restart.
 func rollForward(t *testing.T, c *Cluster, settle func()) {
 	for _, r := range c.LeaderLast() {
-		c.restartWith(r, Binary(t), nil)
+		c.restartWith(r, Binary(t), holdAt(previousLevel))
 		settle()
 	}
 }

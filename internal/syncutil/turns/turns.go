@@ -2,7 +2,6 @@
 package turns
 
 import (
-	"context"
 	"slices"
 	"sync"
 )
@@ -65,19 +64,6 @@ func (q *Queues[K, V]) Leave(p *Place[K, V]) {
 		}
 	}
 	p.keys = nil
-}
-
-// Await is like Join, but also waits for the turn, which lasts until end is called. If ctx ends first, it leaves the
-// queues.
-func (q *Queues[K, V]) Await(ctx context.Context, value V, keys ...K) (end func(), err error) {
-	p := q.Join(value, keys...)
-	select {
-	case <-p.turn:
-		return func() { q.Leave(p) }, nil
-	case <-ctx.Done():
-		q.Leave(p)
-		return nil, ctx.Err()
-	}
 }
 
 // First returns the caller that is first in the queue of key, or the zero value if that is empty.

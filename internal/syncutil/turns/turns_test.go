@@ -1,14 +1,13 @@
 package turns
 
 import (
-	"context"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 )
 
-func TestAwait_GoesInOrderOfArrival(t *testing.T) {
+func TestQueues_GoInOrderOfArrival(t *testing.T) {
 	type request struct {
 		keys          []string
 		gives, begins time.Duration // It gives up after the former, and begins at the latter, or never if that is -1.
@@ -42,13 +41,14 @@ func TestAwait_GoesInOrderOfArrival(t *testing.T) {
 				arrived := time.Now()
 				for i, r := range requests {
 					all.Go(func() {
-						ctx, cancel := context.WithTimeout(t.Context(), r.gives)
-						defer cancel()
+						place := q.Join(i, r.keys...)
+						defer q.Leave(place)
 						began := time.Duration(never)
-						if end, err := q.Await(ctx, i, r.keys...); err == nil {
+						select {
+						case <-place.Turn():
 							began = time.Since(arrived)
 							time.Sleep(10 * s)
-							end()
+						case <-time.After(r.gives):
 						}
 						if began != r.begins {
 							t.Errorf("request %d began after %v, want %v", i, began, r.begins)
