@@ -6,7 +6,9 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -91,6 +93,24 @@ func TestDo_RanksThatStoreNothing(t *testing.T) {
 			})
 		})
 	}
+}
+
+// An unpin that is repeated after a failover may find that only some ranks still have the pin.
+func TestDo_UnpinAcceptsRanksThatDiffer(t *testing.T) {
+	inVirtualTime(t, Options{}, func(t *testing.T, f *fixture) {
+		for rank, w := range f.startEngine("i", replyTokens(0), replyTokens(512)) {
+			f.commitBatch(2, func(b *fsm.Batch) {
+				b.Register(registry.Registration{WorkerRef: workerRef("i", int64(rank)), IP: "127.0.0.1", Port: w.port,
+					At: 2, Plugin: true, ReleasesPins: true, PluginProtocol: pluginwire.OldestSupported})
+			})
+			f.admit("i", int64(rank), cpu, 1)
+		}
+		unpin := pinOf("i", 512)
+		unpin.Kind = registry.CommandUnpin
+		if ev, err := f.do(unpin); err != nil || ev.NumTokens != 512 {
+			t.Errorf("got %+v, %v, want 512 tokens", ev, err)
+		}
+	})
 }
 
 // The ranks of a new engine may report their first chunks after the command was planned.
