@@ -2,10 +2,13 @@ package httpapi
 
 import (
 	"context"
+	"fmt"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/executor"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -41,6 +44,28 @@ func TestPins(t *testing.T) {
 		{"instance_id=timeout&timeout=2s", 504, `"after 2s"`},
 	} {
 		wantResponse(t, r.get("/pins?"+tt.query), tt.status, tt.want)
+	}
+}
+
+func TestPin_CountsTheWholeChunksThatItLacks(t *testing.T) {
+	r := newRig(t)
+	r.register("usual", 0)
+	r.register("large", 0)
+	r.s.opts.Reports.Receive(registry.WorkerRef{Instance: "large"}, pluginwire.Report{ChunkSize: 512})
+	for _, tt := range []struct {
+		instance                string
+		length, pinned, missing int
+	}{
+		{"usual", 1024, 1024, 0}, {"usual", 1279, 1024, 0}, {"usual", 1280, 1024, 1}, {"usual", 4096, 512, 14},
+		{"large", 1535, 1024, 0}, {"large", 1536, 1024, 1},
+	} {
+		r.exec.do = func(context.Context, executor.Command) (registry.Event, error) {
+			return registry.Event{State: registry.EventDone, NumTokens: int64(tt.pinned)}, nil
+		}
+		var got outcome
+		mustDecode(t, r.post("/pin", fmt.Sprintf(`{"instance_id":%q,"location":"cpu","tokens":[%s1]}`,
+			tt.instance, strings.Repeat("1,", tt.length-1))), 200, &got)
+		wantEqual(t, fmt.Sprintf("%+v", tt), got.Missing, int64(tt.missing))
 	}
 }
 

@@ -145,6 +145,14 @@ func (f *Finder) ChunkSize() int { return f.sizes[0] }
 // one chunk.
 func (f *Finder) SmallestChunk() int { return slices.Min(f.sizes) }
 
+// ChunkSizeAt returns the chunk size with which a lookup has last found a prompt on an instance, or else SmallestChunk.
+func (f *Finder) ChunkSizeAt(instance string) int {
+	if c := f.instances.candidate(instance); c != nil {
+		return c.size
+	}
+	return f.SmallestChunk()
+}
+
 // Prompt is the input of a lookup.
 type Prompt struct {
 	// Tokens must not be modified during the lookup. A scoped lookup masks them in place, and restores them.
