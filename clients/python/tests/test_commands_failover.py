@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import unittest
+import uuid
 from collections.abc import Awaitable, Callable
 
 import httpx
@@ -25,7 +26,7 @@ FIRST = range(2000, 2512)
 SECOND = range(3000, 3512)
 COMMANDS: dict[str, Callable[[kvctrl.AsyncClient], Awaitable[kvctrl.CommandResult]]] = {
     "Move": lambda client: client.move("e-0", "e-1", FIRST, copy=True),  # Without copy, a move takes two messages.
-    "Pin": lambda client: client.pin("e-0", FIRST),
+    "Pin": lambda client: client.pin("e-0", FIRST, event_id=uuid.uuid4().hex),  # Without an ID, it would be repeated.
     "Compress": lambda client: client.compress("e-0", SECOND),
     "Decompress": lambda client: client.decompress("e-0", SECOND),
     "Clear": lambda client: client.clear("e-0"),
@@ -135,7 +136,7 @@ class FailoverTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual([(r.error, r.num_tokens, r.replayed) for r in results], [("", 512, True)] * len(COMMANDS))
         compress_result = results[2]
         self.assertIn("decompress", " ".join(compress_result.warnings))
-        for result in results:
+        for result in results[:1] + results[2:]:  # The pin has an ID of its own.
             replay_warnings = [warning for warning in result.warnings if result.event_id in warning]
             self.assertEqual(replay_warnings, [], "the client's own retry is no reason to warn")
 

@@ -8,7 +8,7 @@ import importlib
 import math
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 
 import httpx
@@ -43,6 +43,7 @@ class Failure:
     response: httpx.Response | None = None
     sent: bool = True  # The request may have reached the replica.
     untrusted: bool = False  # The replica's certificate failed verification.
+    is_late: bool = False  # The request was still open at the deadline.
 
     @classmethod
     def from_error(cls, url: str, error: Exception) -> Failure:
@@ -80,9 +81,20 @@ class Asker:
         self.http = connect()
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop that owns the connections of self.http
         self._closed = False
-        self._replicas = Replicas(urls)
+        self.urls = list(urls)
+        self._replicas = Replicas(self.urls)
         self._headers = headers
         self._late: set[asyncio.Task[Outcome]] = set()  # requests that continue in the background
+
+    @contextlib.asynccontextmanager
+    async def at(self, urls: Iterable[str]) -> AsyncIterator[Asker]:
+        """Lends the connections to an asker for other URLs."""
+        self._enter_loop()
+        other = Asker(lambda: self.http, urls, self._headers, self._grace)
+        try:
+            yield other
+        finally:
+            await other.aclose()
 
     async def ask(
         self,
@@ -128,7 +140,7 @@ class Asker:
                     slow.update(asked.values())
                     if limit.has_passed:
                         for replica in asked.values():
-                            failures.append(Failure(f"{replica.url}: no answer within {deadline * 1000:g} ms"))
+                            failures.append(Failure(f"{replica.url}: no answer within {deadline * 1000:g} ms", is_late=True))
                         break
             raise AllFailed(failures)
         finally:
