@@ -45,6 +45,11 @@ type clientCommand struct {
 	// Set by readPrompt.
 	prompt   *tokenids.Prompt // the parsed prompt
 	selector modelSelector    // modelFlags merged with the attributes of the prompt file
+	// modelConflict is set while --model differs from the file's model, and is not known to be its stored name.
+	modelConflict error
+
+	vllmModels     *[]servedModel // the result of servedModels, once it has been called
+	isNameResolved bool           // resolveServedName has succeeded
 
 	capturedJSON *[]byte // receives the --json output during captureJSON
 

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/encoding/plural"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 )
 
@@ -37,7 +38,16 @@ type engineResult struct {
 	OperationID string   `json:"event_id"`
 	Tokens      int64    `json:"num_tokens"`
 	Remaining   int64    `json:"remaining_chunks,omitempty"`
+	Missing     int64    `json:"missing_chunks,omitempty"`
 	Warnings    []string `json:"warnings,omitempty"`
+}
+
+// describeKept returns a clause about the chunks that a delete has left, or "".
+func (r engineResult) describeKept() string {
+	if r.Remaining == 0 {
+		return ""
+	}
+	return ", and kept " + plural.Count(r.Remaining, "pinned or busy chunk")
 }
 
 // newEngineOperation returns a command that posts an operation to the controller route with the command's name, such as
@@ -62,13 +72,6 @@ func newEngineOperation(use, short, pastTense string, buildRequest requestBuilde
 
 // run sends the operation and prints its result. An operation on a prompt fails if it affects no tokens.
 func (op *engineOperation) run(c *clientCommand, args []string) error {
-	selected, location, err := op.selectEngines(c, args[0])
-	if err != nil {
-		return err
-	}
-	if selected != nil {
-		args = []string{selected.pattern + "/" + defaultLocation} // Each row replaces both parts.
-	}
 	body, err := op.buildRequest(c, args)
 	if err != nil {
 		return err
@@ -78,8 +81,6 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	if body["should_copy"] == true {
 		pastTense = "copied"
 	}
-	operationID := cmp.Or(op.operationID, c.newOperationID())
-	body["event_id"] = operationID
 	var tokens []int64
 	if c.hasPrompt() {
 		tokens, err = c.readPrompt()
@@ -101,25 +102,37 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 		query.Set("wait", "false")
 	}
 	path := "/" + c.Name() + "?" + query.Encode()
-	if selected != nil {
-		delete(body, "location")
-		return c.changePinsOnFleet(selected, location, path, body, pastTense)
-	}
 
-	response, err := c.mutate(replica.Engines, http.MethodPost, path, body)
-	err = c.explainWrongPlane(err, replica.Engines, body["instance_id"])
-	result, err := decodeResponse[engineResult](response, err)
-	defer c.printOperationWarnings(operationID, result.Warnings, err) // after the result
+	var posted repeatedPost
+	if oneOf(c.Name(), "pin", "unpin") && op.operationID == "" {
+		posted = postRepeatable(c.send, replica.Engines, path, body, c.newOperationID)
+	} else {
+		posted.operationID = cmp.Or(op.operationID, c.newOperationID())
+		body["event_id"] = posted.operationID
+		posted.response, posted.err = c.mutate(replica.Engines, http.MethodPost, path, body)
+	}
+	response := posted.response
+	result, err := decodeResponse[engineResult](response,
+		c.explainWrongPlane(posted.err, replica.Engines, body["instance_id"]))
+	mayBeUnpinned := c.Name() == "unpin" && posted.wasInterrupted && result.Tokens == 0
+	if err == nil && mayBeUnpinned {
+		result.Warnings = []string{"unpinned nothing" + unlessInterrupted}
+	}
+	if result.Tokens > 0 && result.Missing > 0 {
+		result.Warnings = append(result.Warnings, fmt.Sprintf("pinned only %d of %d tokens: %s",
+			result.Tokens, len(tokens), c.explainShortfall(sourceOf(body), result.Tokens)))
+	}
+	defer c.printOperationWarnings(posted.operationID, result.Warnings, err) // after the result
 	keepsOnlyPinned := strings.Contains(strings.Join(result.Warnings, "\n"), "because another pin covers them")
 	if c.Name() == "move" && result.Remaining > 0 && !keepsOnlyPinned {
 		pastTense = "copied"
 	}
-	if err == nil && op.wait && result.Tokens == 0 && tokens != nil {
+	if err == nil && op.wait && result.Tokens == 0 && tokens != nil && !mayBeUnpinned {
 		if c.Name() == "unpin" { // The response's warning has the reason.
 			return fmt.Errorf("%s 0 tokens (operation %s)", pastTense, result.OperationID)
 		}
 		return fmt.Errorf("%s 0 tokens (operation %s): %s",
-			pastTense, result.OperationID, c.explainNoEffect(tokens, body))
+			pastTense, result.OperationID, c.explainShortfall(sourceOf(body), 0))
 	}
 	return printResponse(c, response, err, func(w io.Writer, _ any) {
 		if op.wait {
@@ -130,19 +143,6 @@ func (op *engineOperation) run(c *clientCommand, args []string) error {
 	})
 }
 
-// selectEngines is like selectFleet, for an argument of the form PATTERN[/LOCATION]. Only pin and unpin take one.
-func (op *engineOperation) selectEngines(c *clientCommand, arg string) (_ *selection, location string, _ error) {
-	if !oneOf(c.Name(), "pin", "unpin") {
-		return nil, "", nil
-	}
-	pattern, location := splitPattern(arg)
-	selected, err := c.selectFleet(pattern)
-	if selected != nil && (op.operationID != "" || !op.wait) {
-		err = usageErrorf("--event-id and --wait=false apply to one engine, but %q is a pattern", pattern)
-	}
-	return selected, location, err
-}
-
 // allowForWorkers extends the default --timeout to three worker deadlines, because an operation may wait for admission,
 // and then behind an earlier one.
 func (c *clientCommand) allowForWorkers(deadline time.Duration) {
@@ -151,26 +151,40 @@ func (c *clientCommand) allowForWorkers(deadline time.Duration) {
 	}
 }
 
-// explainNoEffect returns the most likely reason why an operation affected none of a prompt's tokens. It requests a
-// diagnosis for the source instance in the operation's request body.
-func (c *clientCommand) explainNoEffect(tokens []int64, body map[string]any) string {
-	instance, _ := body["instance_id"].(string)
+// sourceOf returns the instance that the body of an operation acts on.
+func sourceOf(body map[string]any) string {
 	if from, ok := body["old_position"].([]string); ok {
-		instance = from[0]
+		return from[0]
 	}
-	diagnosis, err := decodeResponse[httpapi.Diagnosis](c.queryEngines("/diagnose", tokens, instance))
-	if err != nil || len(diagnosis.Reasons) == 0 {
+	instance, _ := body["instance_id"].(string)
+	return instance
+}
+
+// explainShortfall asks the cluster for the most likely reason why an operation on an engine has affected only the
+// first tokens of the prompt, or none.
+func (c *clientCommand) explainShortfall(instance string, affectedTokens int64) string {
+	diagnosis, err := decodeResponse[httpapi.Diagnosis](c.queryEngines("/diagnose", c.prompt.Tokens, instance))
+	switch {
+	case (err != nil || len(diagnosis.Reasons) == 0) && affectedTokens > 0:
+		return "run kvctrld diagnose with the same prompt for the cause"
+	case err != nil || len(diagnosis.Reasons) == 0:
 		return "the instance has no chunk of the prompt; run kvctrld diagnose with the same prompt for the cause"
 	}
+	reason := diagnosis.Reasons[0]
 	hit := slices.IndexFunc(diagnosis.Reasons, func(r problem.Reason) bool { return r.Code == "hit" })
-	switch reason := diagnosis.Reasons[max(hit, 0)]; {
-	case reason.Code == "hit":
-		return reason.Detail + ". Name that backend as INSTANCE/LOCATION, or see the engine's log."
+	switch {
+	case affectedTokens > 0 && hit > 0:
+		return reason.Detail + ". Send the engine a request with the prompt first."
+	case affectedTokens > 0 && hit == 0:
+		return reason.Detail
+	case hit >= 0 && c.Name() == "delete":
+		return diagnosis.Reasons[hit].Detail + ". Check --tier, or see the engine's log."
+	case hit >= 0:
+		return diagnosis.Reasons[hit].Detail + ". Name that backend as INSTANCE/LOCATION, or see the engine's log."
 	case strings.HasPrefix(reason.Advice, "No action needed"): // That advice is meant for a lookup.
 		return reason.Detail
-	default:
-		return reason.Detail + ". " + reason.Advice
 	}
+	return reason.Detail + ". " + reason.Advice
 }
 
 // locationRequest is the requestBuilder for a command whose only argument is INSTANCE[/LOCATION].

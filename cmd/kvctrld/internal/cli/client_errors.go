@@ -29,6 +29,7 @@ type responseError struct {
 	detail   string   // error message for the user
 	code     string   // machine-readable error code, such as "no_leader"; "" if the server sent none
 	warnings []string // of a failed operation
+	state    string   // of the operation, if it has been recorded
 }
 
 func (e *responseError) Error() string {
@@ -108,10 +109,12 @@ func parseErrorResponse(status int, body []byte) error {
 		Detail   json.RawMessage `json:"detail"`
 		Code     string          `json:"code"`
 		Warnings []string        `json:"warnings"`
+		Status   any             `json:"status"`
 	}
 	if json.Unmarshal(body, &parsed) == nil && len(parsed.Detail) > 0 {
 		respErr.code = parsed.Code
 		respErr.warnings = parsed.Warnings
+		respErr.state, _ = parsed.Status.(string)
 		respErr.detail = formatErrorDetail(parsed.Detail)
 	}
 	if respErr.detail == "" {

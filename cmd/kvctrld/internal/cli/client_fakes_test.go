@@ -31,7 +31,7 @@ type fakeReplica struct {
 }
 
 // startFakeReplica starts a fakeReplica that responds to each path in bodies with the given HTTP status and body. GET
-// /admin/status and GET /instances have default responses. Any other path fails the test.
+// /admin/status, /instances and /v1/models have default responses. Any other path fails the test.
 func startFakeReplica(t *testing.T, status int, bodies map[string]string) *fakeReplica {
 	t.Helper()
 	r := &fakeReplica{leaderID: "n1"}
@@ -44,6 +44,9 @@ func startFakeReplica(t *testing.T, status int, bodies map[string]string) *fakeR
 				return
 			case "/instances": // Commands that resolve an instance name request this route.
 				_, _ = io.WriteString(w, `{"instances":[]}`)
+				return
+			case "/v1/models": // The fake also stands in for the vLLM server of --tokenize-url.
+				w.WriteHeader(http.StatusUnauthorized)
 				return
 			}
 		}

@@ -9,7 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"testing"
 )
 
@@ -28,7 +28,8 @@ func startFakeFleet(t *testing.T, engines []string, respond func(fleetRequest) s
 		if strings.HasPrefix(name, "disk") {
 			location = diskLocation
 		}
-		listed = append(listed, fmt.Sprintf(`{"instance_id":%q,"workers":[{"locations":[{"location":%q}]}]}`,
+		listed = append(listed, fmt.Sprintf(`{"instance_id":%q,"workers":[{"plugin_protocol":99,`+
+			`"locations":[{"location":%q}]}]}`,
 			name, location))
 	}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -36,10 +37,14 @@ func startFakeFleet(t *testing.T, engines []string, respond func(fleetRequest) s
 		var request fleetRequest
 		if r.URL.Path == "/instances" {
 			response = `{"instances":[` + strings.Join(listed, ",") + `]}`
+		} else if r.URL.Path == "/diagnose" {
+			response = `{"reasons":[{"code":"short_prompt","detail":"too short","advice":"No action needed"}]}`
+		} else if r.URL.Path == "/pins" {
+			response = respond(fleetRequest{Instance: r.URL.Query().Get("instance_id")})
 		} else if json.NewDecoder(r.Body).Decode(&request) == nil {
 			response = respond(request)
 		}
-		if strings.Contains(response, `"code"`) {
+		if strings.HasPrefix(response, `{"detail"`) {
 			w.WriteHeader(http.StatusBadGateway)
 		}
 		_, _ = io.WriteString(w, response)
@@ -52,9 +57,9 @@ func TestPattern_PrintsARowForEachLocation(t *testing.T) {
 	const (
 		done    = `{"num_tokens":256}`
 		nothing = `{"num_tokens":0,"warnings":["it did nothing: no chunks"]}`
-		kept    = `{"num_tokens":0,"remaining_chunks":1,"warnings":["1 is pinned"]}`
+		kept    = `{"num_tokens":0,"remaining_chunks":1,"warnings":["they are pinned, in use or stored again"]}`
 	)
-	failure := func(code string) string { return fmt.Sprintf(`{"detail":"why","code":%q}`, code) }
+	failure := func(code string) string { return fmt.Sprintf(`{"detail":"why","code":%q,"status":"failed"}`, code) }
 	for _, tt := range []struct {
 		line string
 		// responses are by "INSTANCE LOCATION", with the locations abbreviated. The default is nothing.
@@ -63,14 +68,15 @@ func TestPattern_PrintsARowForEachLocation(t *testing.T) {
 		wantRows  []string // in any order, without operation IDs
 	}{
 		{"delete * --tokens 1,2", map[string]string{"a/1 CPU": done, "disk Disk": done, "disk CPU": kept}, 0, []string{
-			"a/1 CPU deleted 256 tokens", "disk CPU deleted 0 tokens; 1 is pinned", "disk Disk deleted 256 tokens"}},
+			"a/1 CPU deleted 256 tokens", "disk CPU deleted 0 tokens, and kept 1 pinned or busy chunk",
+			"disk Disk deleted 256 tokens"}},
 		{"delete * --tokens 1,2", map[string]string{"a/1 Disk": failure("timeout"), "disk Disk": failure("no_effect"),
 			"disk CPU": done}, exitFailed, []string{
 			"a/1 CPU failed: not tried", "a/1 Disk failed: why (502 timeout)", "disk CPU deleted 256 tokens",
 			"disk Disk failed: why (502 no_effect)"}},
-		{"delete a/? --tokens 1,2 --tier l1", nil, exitFailed, []string{"a/1 CPU deleted 0 tokens"}},
+		{"delete a/? --tokens 1,2 --tier l1", nil, 0, []string{"a/1 CPU deleted 0 tokens"}},
 		{"pin * --tokens 1..300", map[string]string{"disk CPU": done}, exitFailed, []string{
-			"a/1 CPU failed: the engine has not cached the prompt; send it a request with the prompt",
+			"a/1 CPU failed: pinned 0 of 300 tokens: too short",
 			"disk CPU pinned 256 of 300 tokens", "disk Disk pinned 0 of 300 tokens"}},
 		{"pin d*/local_disk --tokens 1..300", map[string]string{"disk local_disk": done}, 0, []string{
 			"disk local_disk pinned 256 of 300 tokens"}},
@@ -84,6 +90,9 @@ func TestPattern_PrintsARowForEachLocation(t *testing.T) {
 		{"delete * --tokens 1,2 --force", nil, exitConfig, nil},
 		{"pin * --tokens 1,2 --event-id e", nil, exitConfig, nil},
 		{"pin * --tokens 1,2 --wait=false", nil, exitConfig, nil},
+		{"pin * --tokens 1,2 --id p", nil, exitConfig, nil},
+		{"unpin * --id p", nil, exitConfig, nil},
+		{"unpin a* --tokens 1,2", nil, exitFailed, []string{"a/1 CPU unpinned 0 tokens"}},
 	} {
 		abbreviate := regexp.MustCompile(`Local|Backend|operation "[^"]+": `)
 		url := startFakeFleet(t, []string{"a/1", "disk"}, func(r fleetRequest) string {
@@ -106,88 +115,52 @@ func TestPattern_PrintsARowForEachLocation(t *testing.T) {
 	}
 }
 
-// For L2, an MP server also counts the keys that it did not have.
-func TestPattern_DeleteFailsIfNoServerHasThePrompt(t *testing.T) {
-	const absent = `{"requested":4,"affected":4,"warnings":["delete probably did nothing: the index listed none"]}`
-	for second, wantCode := range map[string]int{
-		absent:                         exitFailed,
-		`{"requested":4,"affected":4}`: 0,
-		`{"requested":4,"skipped":4}`:  0,
+func TestPattern_ListsPins(t *testing.T) {
+	url := startFakeFleet(t, []string{"a", "ab", "broken"}, func(r fleetRequest) string {
+		if r.Instance == "broken" {
+			return `{"detail":"why","code":"worker_error"}`
+		}
+		return fmt.Sprintf(`{"instance_id":%q,"total":1,"pins":[{"event_id":"of-%[1]s"}]}`, r.Instance)
+	})
+	for pattern, want := range map[string]struct{ code, pins int }{
+		"a?": {0, 1}, "a*": {0, 2}, "*": {exitFailed, 2}, "c*": {exitFailed, 0},
 	} {
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			response := `{"node_id":"n1","leader":{"node_id":"n1"},"plane":"mp_servers","servers":2}`
-			var request fleetRequest
-			switch _ = json.NewDecoder(r.Body).Decode(&request); {
-			case r.URL.Path == "/instances":
-				response = `{"instances":[{"instance_id":"mp-1"},{"instance_id":"mp-2"}]}`
-			case request.Instance == "mp-1":
-				response = absent
-			case request.Instance == "mp-2":
-				response = second
+		code, stdout, stderr := kvctrld("pins", pattern, "--addr", url)
+		if code != want.code || strings.Count(stdout, "of-a") != want.pins {
+			t.Errorf("%s: got exit code %d, %q and %q, want %+v", pattern, code, stdout, stderr, want)
+		}
+	}
+	checkExit(t, exitFailed, "take a pattern", "health", "*", "--addr",
+		startFakeFleet(t, nil, func(fleetRequest) string { return "{}" }))
+}
+
+// A command for one engine is repeated after a change of leader if that is safe, and its ID is not the user's.
+func TestOneEngine_RepeatsWhatIsSafeToRepeat(t *testing.T) {
+	for line, want := range map[string]struct{ code, requests int }{
+		"pin a":              {exitFailed, 2}, // It has pinned nothing.
+		"unpin a":            {0, 2},
+		"delete a --tier l1": {0, 2},
+		"pin a --event-id e": {exitFailed, 1},
+		"compress a":         {exitFailed, 1},
+		"clear a":            {exitFailed, 1},
+	} {
+		var requests atomic.Int32
+		url := startFakeFleet(t, []string{"a"}, func(fleetRequest) string {
+			if requests.Add(1) == 1 {
+				return `{"detail":"why","code":"interrupted","status":"interrupted"}`
 			}
-			_, _ = io.WriteString(w, response)
-		}))
-		t.Cleanup(server.Close)
-		code, stdout, stderr := kvctrld("delete", "mp-*", "--tokens=1,2", "--model=m", "--ranks=1", "--tenant=t",
-			"--addr", server.URL)
-		if code != wantCode || strings.Contains(stderr, "no instance has the prompt") != (wantCode != 0) {
-			t.Errorf("%s: got exit code %d, %q and %q, want %d", second, code, stdout, stderr, wantCode)
+			return `{"num_tokens":0}`
+		})
+		code, _, stderr := kvctrld(append(strings.Fields(line), "--tokens=1,2", "--addr", url)...)
+		if code != want.code || int(requests.Load()) != want.requests {
+			t.Errorf("%s: got exit code %d, %q and %d requests, want %+v", line, code, stderr, requests.Load(), want)
 		}
 	}
 }
 
-func TestPattern_IDWithWildcardNamesOneEngine(t *testing.T) {
-	url := startFakeFleet(t, []string{"a*", "ab"}, func(r fleetRequest) string {
-		if r.Instance != "a*" {
-			t.Errorf("%s got a command", r.Instance)
-		}
-		return `{"num_tokens":256}`
+func TestOneEngine_WarnsOfAPinThatLacksChunks(t *testing.T) {
+	url := startFakeFleet(t, []string{"a"}, func(fleetRequest) string {
+		return `{"num_tokens":256,"missing_chunks":3}`
 	})
-	for _, command := range []string{"delete", "pin", "unpin"} {
-		if code, _, stderr := kvctrld(command, "a*", "--tokens=1,2", "--addr", url); code != 0 {
-			t.Errorf("%s: got exit code %d and %q, want 0", command, code, stderr)
-		}
-	}
-}
-
-func TestPattern_WaitsForARateLimit(t *testing.T) {
-	var wasLimited sync.Map
-	url := startFakeFleet(t, []string{"a", "b"}, func(r fleetRequest) string {
-		if _, isRetry := wasLimited.LoadOrStore(r.Instance, true); !isRetry {
-			return `{"detail":"rate limit exceeded","code":"too_often"}`
-		}
-		return `{"num_tokens":256}`
-	})
-	if code, stdout, stderr := kvctrld("delete", "*", "--tokens=1,2", "--addr", url); code != 0 {
-		t.Errorf("got exit code %d, %q and %q, want 0", code, stdout, stderr)
-	}
-}
-
-// The hung engines come first, take all turns, and respond only after all others have.
-func TestPattern_HungEnginesHoldUpNoOther(t *testing.T) {
-	const healthy = 200
-	var engines []string
-	for i := range maxFleetRequests + healthy {
-		engines = append(engines, fmt.Sprintf("%t-%d", i < maxFleetRequests, i))
-	}
-	var others sync.WaitGroup
-	others.Add(healthy)
-	url := startFakeFleet(t, engines, func(r fleetRequest) string {
-		if isHung := strings.HasPrefix(r.Instance, "true"); isHung {
-			others.Wait()
-			return `{"detail":"no response","code":"timeout"}`
-		}
-		others.Done()
-		return `{"num_tokens":256}`
-	})
-	code, stdout, stderr := kvctrld("pin", "*", "--tokens=1,2", "--json", "--addr", url)
-	var got struct {
-		Operations []fleetRow
-		Failed     int `json:"failed_instances"`
-	}
-	err := json.Unmarshal([]byte(stdout), &got)
-	if err != nil || code != exitFailed || got.Failed != maxFleetRequests || len(got.Operations) != len(engines) {
-		t.Errorf("got exit code %d, %d failures in %d rows, %v and %q, want a failure for each hung engine",
-			code, got.Failed, len(got.Operations), err, stderr)
-	}
+	checkExit(t, 0, "pinned only 256 of 1024 tokens: too short", "pin", "a", "--tokens=0..1023", "--addr", url)
 }

@@ -46,16 +46,22 @@ func (c *clientCommand) mutatePromptChunks(path string, extraFields map[string]a
 	if err != nil {
 		return nil, err
 	}
-	operationID := c.newOperationID()
-	body["event_id"] = operationID
-	response, err := c.mutate(replica.Servers, http.MethodPost, path, body)
-	err = c.explainWrongPlane(err, replica.Servers, body["instance_id"])
+	var posted repeatedPost
+	if c.Name() == "delete" {
+		posted = postRepeatable(c.send, replica.Servers, path, body, c.newOperationID)
+	} else {
+		posted.operationID = c.newOperationID()
+		body["event_id"] = posted.operationID
+		posted.response, posted.err = c.mutate(replica.Servers, http.MethodPost, path, body)
+	}
+	response := posted.response
+	err = c.explainWrongPlane(posted.err, replica.Servers, body["instance_id"])
 	// A delete reports the number of chunks in "requested", and a prefetch in "chunks".
 	result, err := decodeResponse[struct {
 		Requested, Chunks int
 		Warnings          []string
 	}](response, err)
-	c.printOperationWarnings(operationID, result.Warnings, err)
+	c.printOperationWarnings(posted.operationID, result.Warnings, err)
 	if err == nil && result.Requested+result.Chunks == 0 {
 		err = errPromptTooShort
 	}
@@ -96,7 +102,7 @@ func newDelete() *clientCommand {
 	c.Long = "Delete removes a prompt's chunks from an instance, including a prefix that other prompts share. " +
 		"Pinned chunks stay.\n\n" +
 		"INSTANCE may be a pattern with the wildcards * and ?. Delete then prints a row for each instance and " +
-		"location, and fails if any of them does, or if none has the prompt. A pinned beginning is no failure.\n\n" +
+		"location. It fails if any of them keeps the whole prompt, and warns if it has deleted nothing.\n\n" +
 		"For an in-process engine, it runs kvctrld clear with the prompt on the engine's disk and CPU cache, which " +
 		"needs the plugin kvctrl-lmcache. The prompt stays in vLLM's own cache and in remote stores."
 	c.Flags().StringVar(&tier, "tier", "all",

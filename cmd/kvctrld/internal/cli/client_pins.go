@@ -10,20 +10,15 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/plural"
-	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/lmcache/supported"
 )
 
 // This file has the pins command, which lists the pins of both planes.
 
 const (
-	// maxPinListings is the number of engines that are asked for their pins at the same time.
-	maxPinListings = 16
 	// fleetPinsDeadline is how long a listing of the whole fleet waits for one engine.
 	fleetPinsDeadline = 10 * time.Second
 )
@@ -40,12 +35,15 @@ func newPins() *clientCommand {
 	var c pinsCommand
 	c.clientCommand = newClientCommand("pins [INSTANCE]", "list the pins, and when they expire",
 		func(_ *clientCommand, args []string) error {
-			if len(args) == 1 {
-				return c.listEngine(args[0])
+			switch {
+			case len(args) == 0:
+				return c.listFleet()
+			case hasWildcards(args[0]):
+				return c.listMatching(args[0])
 			}
-			return c.listFleet()
+			return c.listEngine(args[0])
 		})
-	c.Long = "Pins lists the pins of one in-process engine, or of all engines and MP servers.\n\n" +
+	c.Long = "Pins lists the pins of one engine, of the instances that match a pattern, or of all.\n\n" +
 		"Each engine reports its own pins, which needs the plugin kvctrl-lmcache. OPERATION is the ID of the pin " +
 		"command, and TOKENS is the length of the pinned prefix. If you no longer have a pin's tokens, release it " +
 		"with kvctrld unpin INSTANCE --all.\n\n" +
@@ -113,7 +111,7 @@ func (c *pinsCommand) listFleet() error {
 		return usageErrorf("--offset needs an INSTANCE")
 	}
 
-	response := []byte(`{"total":0,"pins":[]}`)
+	response := []byte(noPins)
 	if !c.servesOnlyEngines() {
 		pins, err := c.serverPins()
 		switch {
@@ -123,7 +121,54 @@ func (c *pinsCommand) listFleet() error {
 			return err
 		}
 	}
-	engines, unlisted := c.enginePins()
+	fleet, err := decodeResponse[httpapi.Instances](c.get(replica.Engines, "/instances"))
+	if err != nil {
+		warnf(c.Command, "the pins of the in-process engines are not listed: %v", err)
+		return c.printBothPlanes(response, []httpapi.Pins{}, 1)
+	}
+	var all []selectedEngine
+	for _, engine := range fleet.Instances {
+		all = append(all, selectedEngineOf(engine))
+	}
+	engines, unlisted := c.enginePins(all)
+	return c.printBothPlanes(response, engines, unlisted)
+}
+
+// listMatching prints the pins of the engines that match a pattern, and those on the MP servers if any of them does.
+// Like other commands with a pattern, it fails unless every engine has responded.
+func (c *pinsCommand) listMatching(pattern string) error {
+	selected, err := c.selectFleet(pattern)
+	switch {
+	case err != nil:
+		return err
+	case selected == nil:
+		return c.listEngine(pattern)
+	case len(selected.servers) > 0 && (c.hasFilter() || c.offset > 0):
+		return c.listFleet()
+	case c.hasFilter():
+		return errEnginePinsUnfiltered
+	case c.offset > 0:
+		return usageErrorf("--offset needs one INSTANCE, but %q is a pattern", pattern)
+	}
+	response := []byte(noPins)
+	if len(selected.servers) > 0 {
+		if response, err = c.serverPins(); err != nil {
+			return err
+		}
+	}
+	engines, unlisted := c.enginePins(selected.engines)
+	if err := c.printBothPlanes(response, engines, unlisted); err != nil || unlisted == 0 {
+		return cmp.Or(err, selected.serversErr)
+	}
+	return fmt.Errorf("the pins of %d of %s are not listed", unlisted, plural.Count(len(selected.engines), "engine"))
+}
+
+// noPins stands for the list of the MP servers if they are not asked.
+const noPins = `{"total":0,"pins":[]}`
+
+// printBothPlanes prints the engines' pins, and the response of serverPins. unlisted is the number of engines whose
+// pins are unknown.
+func (c *pinsCommand) printBothPlanes(response []byte, engines []httpapi.Pins, unlisted int) error {
 	response = withField(withField(response, "engines", engines), "unlisted_engines", unlisted)
 	return printResponse(c.clientCommand, response, nil, func(w io.Writer, servers pinList) {
 		switch {
@@ -151,40 +196,32 @@ func (c *pinsCommand) serverPins() ([]byte, error) {
 	return c.get(replica.Servers, "/cache/pin-objects?"+query.Encode())
 }
 
-// enginePins asks all engines for their pins, and returns the lists that are not empty. It warns of the engines whose
-// pins remain unknown, and returns their number, which is at least 1 if the engines themselves cannot be listed.
-func (c *pinsCommand) enginePins() (lists []httpapi.Pins, unlisted int) {
-	fleet, err := decodeResponse[httpapi.Instances](c.get(replica.Engines, "/instances"))
-	if err != nil {
-		warnf(c.Command, "the pins of the in-process engines are not listed: %v", err)
-		return []httpapi.Pins{}, 1
-	}
-	lists = make([]httpapi.Pins, len(fleet.Instances))
-	errs := make([]error, len(fleet.Instances))
+// enginePins asks engines for their pins, and returns the lists that are not empty. It warns of the engines whose pins
+// remain unknown, and returns their number.
+func (c *pinsCommand) enginePins(engines []selectedEngine) (lists []httpapi.Pins, unlisted int) {
+	lists = make([]httpapi.Pins, len(engines))
 	var older []string // engines whose plugin cannot list pins
-	var requests errgroup.Group
-	requests.SetLimit(maxPinListings)
-	for i, engine := range fleet.Instances {
-		listsPins := true
-		for _, worker := range engine.Workers {
-			listsPins = listsPins && worker.PluginProtocol >= pluginwire.OldestSupported
-		}
-		if !listsPins {
-			older = append(older, engine.Instance)
+	var tasks []fleetTask
+	for i, engine := range engines {
+		if !engine.listsPins {
+			older = append(older, engine.id)
 			continue
 		}
-		client := *c.clientCommand // A request may reorder the replicas.
-		requests.Go(func() error {
-			path := c.enginePath(engine.Instance) + "&timeout=" + fleetPinsDeadline.String()
-			lists[i], errs[i] = decodeResponse[httpapi.Pins](client.get(replica.Engines, path))
-			return nil
-		})
+		path := c.enginePath(engine.id) + "&timeout=" + fleetPinsDeadline.String()
+		tasks = append(tasks, fleetTask{engine.id, replica.Engines, func(t *fleetTurn) []fleetRow {
+			var err error
+			lists[i], err = decodeResponse[httpapi.Pins](t.get(replica.Engines, path))
+			r := fleetRow{Instance: engine.id}
+			r.fail(err)
+			return []fleetRow{r}
+		}})
 	}
-	_ = requests.Wait() // One engine's error must not stop the others.
-
-	for i, err := range errs {
-		if err != nil && asResponseError(err).code != "unknown_instance" { // Such an engine has just stopped.
-			warnf(c.Command, "engine %q: %v", fleet.Instances[i].Instance, err)
+	run := c.newFleetRun()
+	run.firstWait += fleetPinsDeadline // A listing that is sent again starts over.
+	run.patience = min(run.patience, 3*fleetPinsDeadline)
+	for rows := range run.start(tasks) {
+		if r := rows[0]; r.hasFailed() && r.Code != "unknown_instance" { // Such an engine has just stopped.
+			warnf(c.Command, "engine %q: %s", r.Instance, r.Error)
 			unlisted++
 		}
 	}
@@ -214,7 +251,8 @@ func printEnginePins(w io.Writer, lists []httpapi.Pins, offset int) {
 	}
 	for _, list := range lists {
 		if next := offset + len(list.Pins); next < list.Total {
-			rowf(w, "%d more; continue with kvctrld pins %s --offset %d", list.Total-next, list.Instance, next)
+			rowf(w, "%d more; continue with kvctrld pins %s --offset %d",
+				list.Total-next, shellWord(list.Instance), next)
 		}
 	}
 }

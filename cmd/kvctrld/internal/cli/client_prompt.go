@@ -173,7 +173,13 @@ func (c *clientCommand) checkSavedOptions(fields map[string]json.RawMessage) err
 
 // runPromptQuery runs a read-only query about the prompt on each plane that can serve it. If the flags select a model
 // or a world size, only MP servers can. readPrompt must have succeeded.
-func (c *clientCommand) runPromptQuery(engines, servers func() error) error {
+func (c *clientCommand) runPromptQuery(engines, queryServers func() error) error {
+	servers := func() error {
+		if err := c.resolveServedName(); err != nil {
+			return err
+		}
+		return queryServers()
+	}
 	if flags := c.flagSelector(); flags.hasName || flags.hasWorldSize {
 		err := servers()
 		if errors.Is(err, errNoCoordinator) && c.servesOnlyEngines() {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"slices"
 	"strings"
 	"testing"
 )
@@ -39,6 +40,77 @@ func TestSavedRequest_AdapterIsNeverTakenForItsBaseModel(t *testing.T) {
 			if wantError != "" && (code != exitConfig || !strings.Contains(stderr, wantError) || wasSent) {
 				t.Errorf("%s: got exit code %d, %q and the requests %q, want no command and an error with %q",
 					line, code, stderr, r.requests, wantError)
+			}
+		}
+	}
+}
+
+// startFakeVLLM starts a server that has the base model "chat" from the path "m", and its adapter "sql".
+func startFakeVLLM(t *testing.T) (url string) {
+	return startFakeReplica(t, 200, map[string]string{"/v1/models": `{"data":[` +
+		`{"id":"chat","root":"m","parent":null},{"id":"sql","root":"/adapters/sql","parent":"chat"}]}`}).URL
+}
+
+func TestSavedRequest_WarnsOnlyOfAdaptersThatVLLMHas(t *testing.T) {
+	vllm := startFakeVLLM(t)
+	url := startFakeFleet(t, []string{"a"}, func(fleetRequest) string { return `{"num_tokens":1}` })
+	for _, command := range []string{"lookup", "diagnose", "pin a", "pin *", "move a b --copy"} {
+		for model, want := range map[string]string{
+			"chat": "", "sql": "add --lora sql=/adapters/sql", "other": "does not serve the model",
+		} {
+			code, _, stderr := kvctrld(append(strings.Fields(command), "--text", `{"prompt":[1],"model":"`+model+`"}`,
+				"--tokenize-url", vllm, "--addr", url)...)
+			wantRefusal := model == "sql" && !oneOf(command, "lookup", "diagnose")
+			if (code != 0) != wantRefusal || !strings.Contains(stderr, want) || want == "" && stderr != "" ||
+				strings.Contains(stderr, "LoRA") != (model == "sql") {
+				t.Errorf("%s with %s: got exit code %d and %q, want %q", command, model, code, stderr, want)
+			}
+		}
+	}
+}
+
+func TestSavedRequest_ServedNameSelectsTheStoredModel(t *testing.T) {
+	vllm := startFakeVLLM(t)
+	for route, command := range promptCommands {
+		for args, want := range map[string]string{
+			`--text {"prompt":[1],"model":"chat"} --tokenize-url VLLM`:              `"model_name":"m"`,
+			`--text {"prompt":[1],"model":"chat"} --tokenize-url VLLM --model chat`: `"model_name":"m"`,
+			`--tokens {"prompt":[1],"model":"chat"} --model m --ranks 1`:            `"model_name":"m"`,
+			`--text {"prompt":[1],"model":"sql"} --tokenize-url VLLM`:               "",
+			`--text {"prompt":[1],"model":"sql"} --tokenize-url VLLM --model m`:     "",
+		} {
+			line := slices.Concat(command, strings.Fields(strings.Replace(args, "VLLM", vllm, 1)))
+			_, request, stderr := runWithPrompt(t, route, line...)
+			isRefused := request == "" && strings.Contains(stderr, "add --lora sql=/adapters/sql")
+			if !strings.Contains(request, want) || isRefused != (want == "") {
+				t.Errorf("%q: got the request %q and %q, want %q", line, request, stderr, want)
+			}
+		}
+	}
+}
+
+// Every line of flags that an error offers makes the command work.
+func TestModelListError_PrintsOnlyFlagsThatWork(t *testing.T) {
+	for route, command := range promptCommands {
+		for _, file := range []string{
+			"1", `{"prompt":[1],"model":"chat"}`, `{"prompt":[1],"model":"private"}`,
+			`{"token_ids":[1],"world_size":3}`, `{"token_ids":[1],"cache_salt":"carol"}`,
+			`{"prompt":[1],"model":"m","cache_salt":"carol"}`,
+		} {
+			args := slices.Concat(command, []string{"--tokens", file})
+			_, _, stderr := runWithPrompt(t, route, args...)
+			for line := range strings.Lines(stderr) {
+				_, flags, isOffer := strings.Cut(line, "  --")
+				if !isOffer {
+					continue
+				}
+				retry := slices.Clone(args)
+				for word := range strings.FieldsSeq("--" + flags) {
+					retry = append(retry, strings.Trim(word, "'"))
+				}
+				if _, request, stderr := runWithPrompt(t, route, retry...); request == "" {
+					t.Errorf("%q is refused: %s", retry, stderr)
+				}
 			}
 		}
 	}

@@ -167,7 +167,7 @@ func (c *clientCommand) wrongPlaneError(queried replica.Plane, name string) erro
 	instance, _ := c.resolveInstance(name)
 	switch {
 	case instance.isKnownServer && queried == replica.Engines && oneOf(c.Name(), "pin", "pins", "unpin"):
-		return fmt.Errorf("%q is an MP server, and pins apply to all MP servers: omit the instance name", name)
+		return fmt.Errorf("%q is an MP server, and pins apply to all MP servers: write '*' instead", name)
 	case instance.isKnownServer && queried == replica.Engines:
 		return fmt.Errorf("%q is an MP server, but %s applies only to in-process engines", name, c.Name())
 	case instance.kind == kindEngine && queried == replica.Servers:

@@ -66,7 +66,7 @@ func TestCommands_ExplainThatAnInstanceBelongsToTheOtherPlane(t *testing.T) {
 	for line, wantStderr := range map[string]string{
 		"move engine server --tokens 1":       "must both be engines or both be MP servers",
 		"move server engine --tokens 1":       "must both be engines or both be MP servers",
-		"pin server --tokens 1":               "omit the instance name",
+		"pin server --tokens 1":               "write '*' instead",
 		"clear server":                        `"server" is an MP server, but clear applies only to in-process engines`,
 		"compress server --tokens 1":          "compress applies only to in-process engines",
 		"prefetch engine --tokens 1":          "prefetch applies only to MP servers",

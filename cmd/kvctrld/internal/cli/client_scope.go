@@ -50,6 +50,10 @@ func (a *loraAdapter) Set(text string) error {
 func (c *clientCommand) selectorWith(file tokenids.Attributes) (modelSelector, error) {
 	s := c.flagSelector()
 	a := c.adapter
+	if s.hasName && file.Model != "" && file.Model != s.Name && file.Model != a.name {
+		c.modelConflict = errContradicts("model", file.Model, "model", s.Name)
+		file.Model = ""
+	}
 	if a.name == "" {
 		return s.merge(file)
 	}

@@ -4,7 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/kvctrl/kvctrl/cmd/kvctrld/internal/tokenids"
@@ -23,16 +25,32 @@ type modelIdentity struct {
 	WorldSize int    `json:"world_size"` // number of ranks; 0 if unspecified
 }
 
-// String returns the flags that select m.
+// String returns the flags that select m, quoted for a shell.
 func (m modelIdentity) String() string {
-	text := "--model " + m.Name
+	var words []string
+	if m.Name != "" {
+		words = append(words, "--model", shellWord(m.Name))
+	}
 	if m.WorldSize != 0 {
-		text += fmt.Sprint(" --ranks ", m.WorldSize)
+		words = append(words, "--ranks", strconv.Itoa(m.WorldSize))
 	}
 	if m.Salt != "" {
-		text += " --salt " + m.Salt
+		words = append(words, "--salt", shellWord(m.Salt))
 	}
-	return text + m.Tags.formatWithPrefix(" --tag ")
+	for _, name := range slices.Sorted(maps.Keys(m.Tags)) {
+		words = append(words, "--tag", shellWord(name+"="+m.Tags[name]))
+	}
+	return strings.Join(words, " ")
+}
+
+var plainWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
+
+// shellWord quotes text if a shell would split or expand it.
+func shellWord(text string) string {
+	if plainWord.MatchString(text) {
+		return text
+	}
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
 // requestBody returns the request body that identifies the chunks of a prompt.
@@ -125,12 +143,16 @@ func (c *clientCommand) flagSelector() modelSelector {
 	}
 }
 
+func errContradicts(field string, inFile any, flag string, inFlag any) error {
+	return usageErrorf("the prompt file has %s %#v, but --%s is %#v: remove the flag or the field",
+		field, inFile, flag, inFlag)
+}
+
 // merge adds the attributes of a prompt file to a selector from flags. Flags can add what the file leaves open, but a
 // flag that contradicts the file is an error.
 func (s modelSelector) merge(file tokenids.Attributes) (modelSelector, error) {
 	conflict := func(field string, inFile any, flag string, inFlag any) (modelSelector, error) {
-		return s, usageErrorf("the prompt file has %s %#v, but --%s is %#v: remove the flag or the field",
-			field, inFile, flag, inFlag)
+		return s, errContradicts(field, inFile, flag, inFlag)
 	}
 	if file.Model != "" {
 		if s.hasName && s.Name != file.Model {

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/url"
 	"slices"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -122,6 +123,9 @@ func (c *clientCommand) selectModels() (modelSelection, error) {
 	if _, err := c.readPrompt(); err != nil {
 		return modelSelection{}, err
 	}
+	if err := c.resolveServedName(); err != nil {
+		return modelSelection{}, err
+	}
 	list, err := c.listModels()
 	selection := modelSelection{engineModels: list.EngineModels, matchesVariants: len(list.DeploymentTags) > 0}
 	selectors := c.selector.withStoredNames(list.Models)
@@ -211,7 +215,6 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 		candidates = append(candidates, normalize(m))
 	}
 	candidates = distinctModels(candidates, func(m modelIdentity) modelIdentity { return m })
-	isBaseModel := func(m modelIdentity) bool { return len(modelSelector{}.stripDeploymentTags(m).Tags) == 0 }
 	candidates = preferModels(candidates, isBaseModel)
 	if len(candidates) > 1 {
 		holders := c.modelsWithPrompt(selection.promptSelector(c.selector))
@@ -225,11 +228,16 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 	case len(candidates) == 1:
 		return candidates[0], nil
 	case len(candidates) > 1:
-		return modelIdentity{}, modelListError(candidates,
+		return modelIdentity{}, c.modelListError(candidates,
 			"%d combinations of model and tenant have stored chunks; select one with these flags:", len(candidates))
 	case len(selection.excluded) > 0:
-		return modelIdentity{}, modelListError(selection.excluded, "no chunks are stored for %s; "+
-			"pass both --model and --ranks to use it anyway. Chunks are stored for:", c.selector)
+		advice := "pass both --model and --ranks to use it anyway"
+		if c.prompt.Model != "" && !slices.ContainsFunc(selection.excluded, c.hasModelOfFile) {
+			advice = "for a LoRA adapter, add --lora NAME=PATH, and for a served name, the flags of its model; or " +
+				advice
+		}
+		return modelIdentity{}, c.modelListError(selection.excluded,
+			"no chunks are stored for %s; %s. Chunks are stored for:", c.selector, advice)
 	case rule == everyDeployment && c.selector.hasName:
 		return c.selector.modelIdentity, nil
 	}
@@ -238,6 +246,46 @@ func (c *clientCommand) selectOneModel(rule variantRule) (modelIdentity, error) 
 		needed = "--model"
 	}
 	return modelIdentity{}, usageErrorf("%w: pass %s", errNoStoredModel, needed)
+}
+
+func isBaseModel(m modelIdentity) bool { return len(modelSelector{}.stripDeploymentTags(m).Tags) == 0 }
+
+func (c *clientCommand) hasModelOfFile(m modelIdentity) bool { return m.Name == c.prompt.Model }
+
+// selectOneScope returns all the selected models, world sizes and variants of one tenant and set of tags, which is what
+// a delete covers on an engine. If the selector leaves several, it takes the one under which the prompt is stored, or
+// else its own. The result is empty if nothing is stored for it, as after an earlier delete.
+func (c *clientCommand) selectOneScope() ([]modelIdentity, error) {
+	selection, err := c.selectModels()
+	if err != nil {
+		return nil, err
+	}
+	models := selection.selected
+	if len(selection.storedVariants) > 0 {
+		models = selection.storedVariants
+	}
+	models = preferModels(models, isBaseModel)
+	scopeOf := func(m modelIdentity) modelIdentity {
+		return modelSelector{}.stripDeploymentTags(modelIdentity{Salt: m.Salt, Tags: m.Tags})
+	}
+	var scopes []modelIdentity
+	for _, m := range distinctModels(slices.Clone(models), scopeOf) {
+		scopes = append(scopes, scopeOf(m))
+	}
+	if len(scopes) > 1 {
+		holders := c.modelsWithPrompt(selection.promptSelector(c.selector))
+		scopes = slices.DeleteFunc(scopes, func(scope modelIdentity) bool {
+			return !slices.ContainsFunc(holders, func(m modelIdentity) bool { return scopeOf(m).equal(scope) })
+		})
+	}
+	switch len(scopes) {
+	case 0:
+		scopes = append(scopes, scopeOf(c.selector.modelIdentity))
+	case 1:
+	default:
+		return nil, c.modelListError(scopes, "%d tenants or adapters have the prompt; select one with:", len(scopes))
+	}
+	return slices.DeleteFunc(models, func(m modelIdentity) bool { return !scopeOf(m).equal(scopes[0]) }), nil
 }
 
 var errNoStoredModel = errors.New("no chunks are stored yet on MP servers, so the model cannot be inferred")
@@ -276,11 +324,27 @@ func (c *clientCommand) modelsWithPrompt(selector modelSelector) []modelIdentity
 // maxListedModels is the number of models that an error message lists.
 const maxListedModels = 5
 
-// modelListError returns a usage error that lists models below its first line.
-func modelListError(models []modelIdentity, format string, args ...any) error {
+// modelListError returns a usage error that lists models below its first line, as the flags that select each. A model
+// that the prompt file rules out is only described.
+func (c *clientCommand) modelListError(models []modelIdentity, format string, args ...any) error {
 	lines := []error{usageErrorf(format, args...)}
+	hasTenants := slices.ContainsFunc(models, func(m modelIdentity) bool { return m.Salt != "" })
+	file := c.prompt.Attributes
+	if !slices.ContainsFunc(models, c.hasModelOfFile) { // It may be a served name, which --model can stand in for.
+		file.Model = ""
+	}
 	for _, m := range models[:min(len(models), maxListedModels)] {
-		lines = append(lines, fmt.Errorf("  %s", m))
+		flags := modelSelector{
+			modelIdentity: m, hasName: m.Name != "", hasSalt: true, hasTags: true, hasWorldSize: m.WorldSize != 0,
+		}
+		text := m.String()
+		switch _, err := flags.merge(file); {
+		case err != nil:
+			text = flags.String() + " (the prompt file names another)"
+		case m.Salt == "" && (hasTenants || c.selector.Salt != ""): // Without the flag, any tenant would match.
+			text = strings.TrimSpace(text + " --salt ''")
+		}
+		lines = append(lines, fmt.Errorf("  %s", text))
 	}
 	if more := len(models) - maxListedModels; more > 0 {
 		lines = append(lines, fmt.Errorf("  and %d more", more))

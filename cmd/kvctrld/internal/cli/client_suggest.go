@@ -103,6 +103,8 @@ func (n clusterNames) instanceHint(command, name string) string {
 	switch {
 	case slices.Contains(n.instances, name) || slices.Contains(n.instances, instance):
 		return ""
+	case hasWildcards(name):
+		return "only delete, pin, unpin, pins and instances take a pattern"
 	case slices.Contains(n.nodes, name) && command == "forget":
 		return fmt.Sprintf("%q is a replica, which kvctrld leave removes", name)
 	case slices.Contains(n.nodes, name):

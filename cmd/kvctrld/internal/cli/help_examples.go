@@ -155,7 +155,7 @@ kvctrld move vllm-0 vllm-1 --tokens @prompt.json --copy`,
 # Pin a prompt on one engine for an hour
 kvctrld pin vllm-0 --tokens @prompt.json --ttl 1h
 
-# Pin it on every engine
+# Pin it on every engine and MP server
 kvctrld pin '*' --tokens @prompt.json --ttl 1h
 
 # Pin it on all MP servers until kvctrld unpin
