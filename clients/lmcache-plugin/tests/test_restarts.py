@@ -375,6 +375,17 @@ class RoomTest(VolumeTest):
                 rank.step()
         self.assertEqual(rank.chunks(), "ghijklmnop")
 
+    def test_a_write_that_loses_its_room_to_others_does_not_stop_the_next(self):
+        rank = self.volume.start("a")
+        rank.store("abcdefghijklmnop")
+        self.volume.capacity = 0
+        with self.assertLogs(LOG, "WARNING"):
+            rank.store("x")
+        self.volume.capacity = len(self.volume.files())
+        rank.step()
+        rank.store("y")
+        self.assertEqual(rank.chunks(), "ijklmnopy")
+
     def test_the_room_comes_from_what_matters_least(self):
         rank = self.volume.start("b", weights="new")
         old = self.volume.start("a")

@@ -37,6 +37,7 @@ class Claim:
         self.path = path
         self.room = Room(path)
         self.evicts_again = 0.0  # the time from which a full volume makes the rank evict
+        self.eviction_pause = 0.0  # the length of the last pause, unless an eviction has helped since then
         self.failed_writes = FailedWrites(os.path.dirname(path))
         self.before_release: Callable[[], None] = lambda: None
         self.is_released = threading.Event()

@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterable, Sized
 from .._lmcache import DiskBackend, Entry, Key
 from . import _cpu, _directories, _pins, _trash
 
-FUTILE_SECONDS = 30.0  # without evictions, after those that have freed no room, as on a volume with snapshots
+# The pause after evictions that have freed no room. It begins short, because other writers may have taken the room, and grows until an
+# eviction helps again, which it never does on a volume with snapshots.
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.01, 30.0
 WRITE_ATTEMPTS = 4  # on a full volume, where other writers can take the room that has been freed
 
 
@@ -93,12 +95,16 @@ def with_room(disk: DiskBackend, size: int, write: Callable[[], None]) -> None:
     claim = _directories.claim_of(disk)
     for attempt in range(1, WRITE_ATTEMPTS + 1):
         try:
-            return write()
+            write()
+            if attempt > 1:
+                claim.eviction_pause = 0.0
+            return
         except OSError as error:
             if error.errno not in _directories.NO_ROOM or time.monotonic() < claim.evicts_again:
                 raise
             if attempt == WRITE_ATTEMPTS:
-                claim.evicts_again = time.monotonic() + FUTILE_SECONDS
+                claim.eviction_pause = min(4 * claim.eviction_pause or FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
+                claim.evicts_again = time.monotonic() + claim.eviction_pause
                 raise
             if not _free(disk, 2 * size):
                 raise
