@@ -337,6 +337,25 @@ class PinsTest(VolumeTest):
         rank = self.volume.start("c")
         self.assertEqual((rank.pins(), sorted(rank.contents())), ({"ab": (1, None)}, list("acdef")))
 
+    def test_the_pins_of_a_neighbor_that_restarts_more_slowly_stay(self):
+        for name, end_pin in (("expiry", lambda rank: [rank.step() for _ in range(101)]), ("unpin", lambda rank: rank.command("ab", ";unpin")),
+                              ("unpin-all", lambda rank: rank.command("", ";unpin-all")), ("clear", lambda rank: rank.clear())):
+            for new_id in "a", "c":  # Under a new ID, it can tell the neighbor's directory from its own only once the neighbor runs.
+                with self.subTest(name, new_id=new_id):
+                    self.volume.wipe()
+                    old = self.volume.start("a"), self.volume.start("b", weights="other")
+                    for rank, option in zip(old, (";ttl=100", ""), strict=True):
+                        rank.store("ab")
+                        rank.command("ab", option)
+                        rank.stop()
+                    neighbors = self.volume.launch("b", weights="other", is_identified=False) if new_id == "c" else []
+                    end_pin(rank := self.volume.start(new_id))
+                    rank.step()
+                    [neighbor] = neighbors or self.volume.launch("b", weights="other")
+                    neighbor.identify()
+                    self.volume.settle()
+                    self.assertEqual(neighbor.pins(), {"ab": (2, None)})
+
     def test_an_engine_that_keeps_no_disk_disowns_its_earlier_runs(self):
         self.leave_pins()
         with mock.patch.dict(os.environ, KVCTRL_KEEP_DISK="0"):

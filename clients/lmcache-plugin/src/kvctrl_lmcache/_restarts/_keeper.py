@@ -42,7 +42,7 @@ class Keeper:
         self._pins = PinRecorder(disk, _pins.of(engine, DISK)) if engine.lmcache_worker else None
         self._saving_pins = threading.Lock()
         self.adoption = Adoption(engine, disk, self._chunks, self._pins)
-        self._exited_before: set[str] = set()  # the names of the directories whose ranks had exited when this one started
+        self._exited_before: set[str] = set()  # the names of the directories whose ranks had exited when this one started under a new ID
         self._recovering = self._recover()
         self._due: dict[str, float] = {}  # when each task runs next
         self._recorded = time.monotonic()
@@ -137,7 +137,9 @@ class Keeper:
     def _recover(self) -> Iterator[float]:
         """Yields the time for which it has nothing to do."""
         earlier = _succession.with_chunks(self._disk.path)
-        self._exited_before = {each.name for each in _owners.survey(self._disk.path) if each.has_exited}
+        neighbors = _owners.survey(self._disk.path)
+        if not any(each.has_exited and each.owner.instance == self.owner.instance for each in neighbors):  # Or else its ID is stable.
+            self._exited_before = {each.name for each in neighbors if each.has_exited}
         while not self._origin.done():
             yield RECORD_SECONDS
         if not self._origin.result():
@@ -198,9 +200,10 @@ class Keeper:
         """Returns the exited ranks that may have been this engine's, under any ID and with any weights."""
         taken = _owners.taken(neighbors, except_by=self.owner.run)
         is_choosing = self.recovery == RECOVERING and not self.owner.predecessors
+        restarted = {each.owner.instance for each in neighbors if not each.has_exited}
         return [each for each in neighbors if each.has_exited and (
             each.owner.instance == self.owner.instance or each.name in self.owner.predecessors
-            or (each.name not in taken and (is_choosing or each.name in self._exited_before)))]
+            or (each.name not in taken and each.owner.instance not in restarted and (is_choosing or each.name in self._exited_before)))]
 
     def suspend(self) -> None:
         """Takes away the directory's identity. When it returns, no later chunk can be taken for the work of the first weights."""
