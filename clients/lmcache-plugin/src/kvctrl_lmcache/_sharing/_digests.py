@@ -51,6 +51,8 @@ def are_unchanged(files: list[File]) -> bool:
 
 def of_files(files: list[File], core_share: float = 1) -> str:
     """Returns a digest of the files' contents. It raises OSError if they have changed since they were examined."""
+    if _is_exiting.is_set():  # The pool would raise another error.
+        raise OSError("the process is exiting")
     with ThreadPoolExecutor(min(MAX_THREADS, math.ceil(core_share * len(os.sched_getaffinity(0)))), "kvctrl-digest") as pool:
         digests = list(pool.map(lambda file: _name_in_hub(file) or _sha256(file), files))
     if not are_unchanged(files):
