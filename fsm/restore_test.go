@@ -114,6 +114,8 @@ func repeatCheck(t *testing.T, done <-chan struct{}, check func() error) {
 
 // TestRestore_ConcurrentReads tests that readers see either the whole old state or the whole new one during a restore,
 // and that each digest matches its index.
+//
+//test:race gate
 func TestRestore_ConcurrentReads(t *testing.T) {
 	leader, _ := newFSM(t)
 	var snapshots [][]byte

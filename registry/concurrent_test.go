@@ -8,6 +8,8 @@ import (
 
 // TestRegistry_ConcurrentReads tests that readers always find an instance's whole prompt while the writer adds and
 // removes other workers and replaces that instance's keys in full syncs.
+//
+//test:race gate
 func TestRegistry_ConcurrentReads(t *testing.T) {
 	reg := New(Options{Shards: 4})
 	peer := "h:1"
@@ -104,6 +106,8 @@ func TestRegistry_ConcurrentReads(t *testing.T) {
 
 // TestSnapshot_IgnoresConcurrentWrites tests that a snapshot keeps the state from when it was taken, even if the
 // registry changes while it is read.
+//
+//test:race gate
 func TestSnapshot_IgnoresConcurrentWrites(t *testing.T) {
 	reg := New(Options{Shards: 4})
 	for i := range 8 {
