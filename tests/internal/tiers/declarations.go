@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -130,6 +131,9 @@ func testsInFile(files fs.FS, name string, inherited placement) (placement, []te
 	file, err := parser.ParseFile(positions, name, source, parser.ParseComments|parser.SkipObjectResolution)
 	if err != nil {
 		return inherited, nil, err
+	}
+	if bytes.HasPrefix(source, []byte("//go:build !nosim")) { // make test builds with that tag
+		inherited = placement{max(inherited.tier, gate), max(inherited.race, nightly)}
 	}
 	ofFile, err := inherited.with(file.Doc)
 	if err != nil {

@@ -30,7 +30,8 @@ func TestArguments(t *testing.T) {
 			func TestSim() {}
 			//test:race gate
 			func TestRacingSim() {}`,
-		"e2e/doc_test.go": "//test:tier nightly\n//test:race never\npackage e2e",
+		"core/tagged_test.go": "//go:build !nosim\n\npackage core\nfunc TestTagged() {}",
+		"e2e/doc_test.go":     "//test:tier nightly\n//test:race never\npackage e2e",
 		"e2e/a_test.go": `package e2e
 			func TestLong() {}
 			//test:tier basic
@@ -51,7 +52,7 @@ func TestArguments(t *testing.T) {
 		{"basic", false, "./core ./e2e ./plain -run=^(FuzzQuick|TestPlain|TestQuick|TestReplicas)$"},
 		{"basic", true, ""},
 		{"gate", false, "./core -skip=^(FuzzQuick|TestQuick)$"},
-		{"gate", true, "./core -skip=^(TestCostly|TestSim)$"},
+		{"gate", true, "./core -run=^(FuzzQuick|TestQuick|TestRacingSim)$"},
 		{"nightly", false, "./core ./e2e ./plain"},
 		{"nightly", true, "./core ./plain"},
 	} {
