@@ -10,7 +10,7 @@ from unittest import mock
 from fake_volume import CHUNK_BYTES, Volume, overwrite
 from kvctrl_lmcache._cache import _directories, _disk
 from kvctrl_lmcache._reports import _message
-from kvctrl_lmcache._restarts import _journal, _keeper, _leftovers, _owners
+from kvctrl_lmcache._restarts import _journal, _keeper, _leftovers, _owners, _recorder
 
 LOG = "kvctrl_lmcache"
 
@@ -236,6 +236,17 @@ class SuccessionTest(VolumeTest):
         self.sweep_after(rank, 0)
         self.assertFalse(kept.exists())
 
+    def test_a_starting_rank_spares_a_directory_that_became_overdue_while_the_machine_was_down(self):
+        neighbor = self.volume.start("b", weights="other")
+        self.volume.leave("a", "ab")
+        self.sweep_after(neighbor, 0)
+        [mark] = self.volume.root.glob(f"*/{_leftovers.MARK}")
+        os.utime(mark, (0, mark.stat().st_mtime - 2 * _leftovers.KEEP_SECONDS))
+        claim = _directories.Claim(neighbor.disk.path)
+        with mock.patch.object(claim.is_released, "wait", side_effect=[False, True]):
+            claim.sweep_others(needs_room=True)
+        self.assertEqual(self.volume.start("a").chunks(), "ab")
+
     def test_another_users_directory_is_not_adopted(self):
         directory, lstat = self.volume.leave("a", "1"), os.lstat
         with mock.patch("os.lstat", lambda path: mock.Mock(st_uid=-1) if path == str(directory) else lstat(path)):
@@ -404,6 +415,19 @@ class RoomTest(VolumeTest):
         rank.step()
         rank.store("y")
         self.assertEqual(rank.chunks(), "ijklmnopy")
+
+    def test_only_new_chunks_are_worth_an_eviction_for_the_journal(self):
+        for change, want in (lambda rank: rank.delete("d"), "abc"), (lambda rank: rank.store("e"), "e"):
+            self.volume.wipe()
+            rank = self.volume.start("a")
+            rank.store("abcd")
+            rank.step()
+            change(rank)
+            errors = [OSError(errno.ENOSPC, "full"), None]
+            with mock.patch.object(_journal.Journal, "write", side_effect=errors), mock.patch.object(_keeper, "_logger"), \
+                    mock.patch.object(_recorder, "RECORD_BYTES", 2 * CHUNK_BYTES):
+                rank.step()
+            self.assertEqual(rank.chunks(), want)
 
     def test_the_room_comes_from_what_matters_least(self):
         rank = self.volume.start("b", weights="new")
