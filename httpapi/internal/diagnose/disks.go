@@ -12,8 +12,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Writes keep failing if minFailedWrites have failed in a row, the first at least minFailureTime ago, and the last at
-// most maxFailureAge ago. After that, an idle engine's disk may well have been repaired.
+// Writes keep failing if minFailedWrites have failed in a row, over at least minFailureTime, and the last at most
+// maxFailureAge ago. After that, an idle engine's disk may well have been repaired.
 const (
 	minFailedWrites = 3
 	minFailureTime  = time.Minute
@@ -28,11 +28,11 @@ func ReportFailingDisks(collector *reports.Collector, engines []registry.Instanc
 			if info.Liveness != registry.Alive || w.Disk == nil {
 				continue
 			}
-			first := time.Duration(w.Disk.FirstFailureMs) * time.Millisecond
-			last := time.Duration(w.Disk.LastFailureMs) * time.Millisecond
-			if w.Disk.FailedWrites >= minFailedWrites && first >= minFailureTime && last <= maxFailureAge {
-				add(problem.DiskWritesFail.Newf("the last %d writes of worker %d to its disk have failed, for %s: %q",
-					w.Disk.FailedWrites, info.Worker, replica.Ago(first), w.Disk.WriteError,
+			span := time.Duration(w.Disk.FirstFailureMs-w.Disk.LastFailureMs) * time.Millisecond
+			age := time.Duration(w.Disk.LastFailureMs) * time.Millisecond
+			if w.Disk.FailedWrites >= minFailedWrites && span >= minFailureTime && age <= maxFailureAge {
+				add(problem.DiskWritesFail.Newf("the last %d writes of worker %d to its disk have failed, over %s: %q",
+					w.Disk.FailedWrites, info.Worker, replica.Ago(span), w.Disk.WriteError,
 				).Of(problem.Engine, engine.Instance))
 				break
 			}

@@ -20,6 +20,10 @@ func TestReportFailingDisks(t *testing.T) {
 		"a brief failure":  {disk: &pluginwire.Disk{FailedWrites: 500, FirstFailureMs: 50_000}},
 		"one failure":      {disk: &pluginwire.Disk{FailedWrites: 1, FirstFailureMs: 90_000, LastFailureMs: 90_000}},
 		"idle for a while": {disk: &pluginwire.Disk{FailedWrites: 9, FirstFailureMs: 900_000, LastFailureMs: 700_000}},
+		"a burst, and then idle": {disk: &pluginwire.Disk{FailedWrites: 3, FirstFailureMs: 120_000,
+			LastFailureMs: 119_000}},
+		"failing, and then idle": {disk: &pluginwire.Disk{FailedWrites: 3, FirstFailureMs: 180_000,
+			LastFailureMs: 119_000}, want: []string{"a disk_writes_fail problem"}},
 		"failing over time": {disk: &pluginwire.Disk{FailedWrites: 9, FirstFailureMs: 61_000},
 			want: []string{"a disk_writes_fail problem"}},
 	} {
