@@ -234,7 +234,9 @@ func (r *rank) pin(name string, p pluginwire.Pin, keys []registry.Key) []registr
 		if c.pins == nil {
 			c.pins = map[string]time.Time{}
 		}
-		c.pins[name] = time.Now().Add(cmp.Or(p.TTL, 24*time.Hour))
+		if end := time.Now().Add(cmp.Or(p.TTL, 24*time.Hour)); !r.fences || end.After(c.pins[name]) {
+			c.pins[name] = end
+		}
 		if p.Release {
 			delete(c.pins, name)
 		}

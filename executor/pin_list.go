@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -16,12 +17,15 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Pin is a prompt that an engine has pinned. If its ranks differ, Tokens and Remaining are the lowest values.
+// Pin is a prompt that an engine has pinned. If its ranks differ, Tokens, Created and Remaining are the lowest values.
 type Pin struct {
 	Location string
-	EventID  string // the operation that has made or last repeated the pin
+	EventID  string // the operation that has set the pin's expiry
 	Tokens   int64  // the length of the pinned prefix
-	Expires  bool
+	// Created is when the prompt was first pinned, on the engine's clock, so that it is the same in every listing.
+	// It is 0 if the engine's plugin is too old.
+	Created registry.Micros
+	Expires bool
 	// Remaining is the time until it expires. The engine measures it, so no two clocks are compared.
 	Remaining time.Duration
 	Ranks     []int64 // the workers that have the pin, in ascending order
@@ -33,9 +37,9 @@ type Pin struct {
 	prompt string // its digest
 }
 
-// Pins asks every worker of an instance for its pins, and returns them by location, longest first. It fails unless all
-// workers respond within the deadline, which is the executor's default if it is 0. Pins changes nothing, so it needs
-// neither the leader nor a place in the workers' queues.
+// Pins asks every worker of an instance for its pins, and returns them oldest first. It fails unless all workers
+// respond within the deadline, which is the executor's default if it is 0. Pins changes nothing, so it needs neither
+// the leader nor a place in the workers' queues.
 //
 // Errors: *UnknownInstanceError, and *PlanError, which also reports a worker's failure.
 func (e *Executor) Pins(ctx context.Context, instance string, deadline time.Duration) ([]Pin, error) {
@@ -79,7 +83,8 @@ func (e *Executor) pinsOf(ctx context.Context, w registry.WorkerInfo) (pins []Pi
 			}
 			for _, listed := range page.Pins {
 				pin := Pin{Location: location, EventID: strings.TrimPrefix(listed.CommandID, idPrefix),
-					Tokens: listed.Tokens, Ranks: []int64{w.Worker}, prompt: listed.Prompt}
+					Tokens: listed.Tokens, Ranks: []int64{w.Worker}, prompt: listed.Prompt,
+					Created: registry.Micros(math.Round(max(listed.Created, 0) * 1e6))}
 				if listed.Length > 0 {
 					pin.ID, pin.PromptTokens = listed.Prompt, listed.Length
 				}
@@ -98,14 +103,17 @@ func (e *Executor) pinsOf(ctx context.Context, w registry.WorkerInfo) (pins []Pi
 	return pins, nil
 }
 
+func listingMessage(w registry.WorkerInfo, request pluginwire.ListPins) lmcache.Message {
+	return &lmcache.PinWorkerMsg{WorkerEventID: "Pins" + newWorkerEventID(w.Worker), Location: request.String()}
+}
+
 func (e *Executor) askForPins(ctx context.Context, w registry.WorkerInfo, conn *connection,
 	request pluginwire.ListPins) (pluginwire.PinPage, error) {
 	fail := func(cause Cause, format string, args ...any) (pluginwire.PinPage, error) {
 		return pluginwire.PinPage{}, planErrorf(string(cause), "the pins cannot be listed: worker %q/%d %s",
 			w.Instance, w.Worker, fmt.Sprintf(format, args...))
 	}
-	msg := &lmcache.PinWorkerMsg{WorkerEventID: "Pins" + newWorkerEventID(w.Worker), Location: request.String()}
-	reply, err := e.ask(ctx, processOf(w), conn, payloadOf(msg, nil, fenceOf(w, noTerm)))
+	reply, err := e.ask(ctx, processOf(w), conn, payloadOf(listingMessage(w, request), nil, fenceOf(w, noTerm)))
 	switch {
 	case errors.Is(err, errUnreachable):
 		return fail(CauseUnreachable, "could not be reached at %s: %v", w.Address(), err)
@@ -147,6 +155,7 @@ func mergeRanks(pins []Pin) (merged []Pin) {
 		}
 		m := &merged[i]
 		m.Tokens = min(m.Tokens, pin.Tokens)
+		m.Created = min(m.Created, pin.Created)
 		m.Ranks = append(m.Ranks, pin.Ranks...)
 		isOutlasted := !m.Expires || pin.Remaining < m.Remaining
 		if pin.Expires && isOutlasted {
@@ -154,8 +163,8 @@ func mergeRanks(pins []Pin) (merged []Pin) {
 		}
 	}
 	slices.SortFunc(merged, func(a, b Pin) int {
-		return cmp.Or(cmp.Compare(a.Location, b.Location), cmp.Compare(b.Tokens, a.Tokens),
-			cmp.Compare(a.EventID, b.EventID), cmp.Compare(a.prompt, b.prompt))
+		return cmp.Or(cmp.Compare(a.Created, b.Created), cmp.Compare(a.Location, b.Location),
+			cmp.Compare(b.Tokens, a.Tokens), cmp.Compare(a.EventID, b.EventID), cmp.Compare(a.prompt, b.prompt))
 	})
 	return merged
 }

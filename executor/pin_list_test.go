@@ -69,22 +69,23 @@ func TestPins_MergesTheRanks(t *testing.T) {
 				pluginwire.ListedPin{Prompt: "a", CommandID: idPrefix + fmt.Sprint(rank), Tokens: 1024})
 		}
 
-		short := pluginwire.ListedPin{Prompt: "a", CommandID: idPrefix + "short", Tokens: 256}
-		long := pluginwire.ListedPin{Prompt: "b", CommandID: idPrefix + "long", Tokens: 768, TTL: new(60.5)}
+		short := pluginwire.ListedPin{Prompt: "a", CommandID: idPrefix + "short", Tokens: 256, Created: 7.5}
+		long := pluginwire.ListedPin{Prompt: "b", CommandID: idPrefix + "long", Tokens: 768, TTL: new(60.5), Created: 9}
 		if rank == 1 { // The merged pin has these lower values.
 			long.Tokens = 512
+			long.Created = 8
 			long.TTL = new(59.5)
 		}
 		return pinPage(false, short, long)
 	})
 	got, err := lister.pins(t, true)
 
-	want := []Pin{
-		{Location: cpuBackend, EventID: "long", Tokens: 512, Expires: true, Remaining: 59500 * time.Millisecond,
-			Ranks: []int64{0, 1}, prompt: "b"},
-		{Location: cpuBackend, EventID: "short", Tokens: 256, Ranks: []int64{0, 1}, prompt: "a"},
+	want := []Pin{ // Those whose time is unknown come first.
 		{Location: diskBackend, EventID: "0", Tokens: 1024, Ranks: []int64{0}, prompt: "a"},
 		{Location: diskBackend, EventID: "1", Tokens: 1024, Ranks: []int64{1}, prompt: "a"},
+		{Location: cpuBackend, EventID: "short", Tokens: 256, Created: 7_500_000, Ranks: []int64{0, 1}, prompt: "a"},
+		{Location: cpuBackend, EventID: "long", Tokens: 512, Created: 8_000_000, Expires: true,
+			Remaining: 59500 * time.Millisecond, Ranks: []int64{0, 1}, prompt: "b"},
 	}
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v (%v), want %+v", got, err, want)

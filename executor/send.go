@@ -107,7 +107,7 @@ type workerResult struct {
 	stores bool  // the worker has held chunks since it registered
 	cause  Cause // "" if the worker executed the command
 
-	pinLimited bool // see lmcache.PinWorkerRetMsg.Limited
+	pin lmcache.PinWorkerRetMsg // the response to a pin
 
 	// See lmcache.CompressWorkerRetMsg, which is also the response to a move.
 	endedPin     bool
@@ -199,7 +199,7 @@ func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 		a.NumTokens = m.NumTokens
 	case *lmcache.PinWorkerRetMsg:
 		a.NumTokens = m.NumTokens
-		a.pinLimited = m.Limited
+		a.pin = *m
 	case *lmcache.CompressWorkerRetMsg:
 		a.setRemoval(*m)
 	case *lmcache.DecompressWorkerRetMsg:

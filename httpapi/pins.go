@@ -28,6 +28,8 @@ type Pin struct {
 	// These two need version 0.17 of the plugin.
 	ID           string `json:"pin_id,omitempty"`
 	PromptTokens int64  `json:"prompt_tokens,omitempty"`
+	// Created is in Unix seconds, and needs version 0.18.
+	Created float64 `json:"created_at,omitempty"`
 }
 
 // The default and the maximum of the limit parameter of GET /pins.
@@ -79,7 +81,7 @@ func (s *Server) pins(w http.ResponseWriter, r *http.Request) error {
 func pinOf(p executor.Pin) Pin {
 	pin := Pin{
 		EventID: p.EventID, Location: p.Location, NumTokens: p.Tokens, Workers: p.Ranks,
-		ID: p.ID, PromptTokens: p.PromptTokens,
+		ID: p.ID, PromptTokens: p.PromptTokens, Created: float64(p.Created) / 1e6,
 	}
 	if p.Expires {
 		pin.ExpiresIn = new(math.Round(p.Remaining.Seconds()*1000) / 1000)

@@ -19,14 +19,15 @@ func TestPins(t *testing.T) {
 				return nil, &executor.PlanError{Code: instance, Detail: "after " + deadline.String()}
 			}
 			return []executor.Pin{
-				{Location: "cpu", EventID: "p", Tokens: 512, Ranks: []int64{0, 1}},
+				{Location: "cpu", EventID: "p", Tokens: 512, Ranks: []int64{0, 1}, Created: 1798000000_250000},
 				{Location: "cpu", EventID: "q", Tokens: 256, Ranks: []int64{1}, Expires: true,
 					Remaining: time.Second / 2},
 			}, nil
 		}
 	})
 	const (
-		p = `{"event_id":"p","location":"cpu","num_tokens":512,"expires_in_seconds":null,"worker_ids":[0,1]}`
+		p = `{"event_id":"p","location":"cpu","num_tokens":512,"expires_in_seconds":null,"worker_ids":[0,1],` +
+			`"created_at":1798000000.25}`
 		q = `{"event_id":"q","location":"cpu","num_tokens":256,"expires_in_seconds":0.5,"worker_ids":[1]}`
 	)
 	for _, tt := range []struct {

@@ -32,7 +32,7 @@ func (s *Server) routeTable() []replica.Route {
 		s.commandRoute("/unpin", registry.CommandUnpin, bodyUnpin,
 			"Release a prompt's pin, or all pins of an instance; needs the engine plugin"),
 		{Method: "GET", Path: "/pins", Handle: s.pins,
-			Summary:  "Ask an instance for its pins, by location and longest first; needs the engine plugin",
+			Summary:  "Ask an instance for its pins, oldest first; needs the engine plugin",
 			Params:   append([]string{"instance_id:pins", "offset:pins", "limit:pins"}, replica.ReadParams...),
 			Response: "EnginePins", Errors: []int{404, 409, 422, 502, 503, 504}},
 		s.commandRoute("/compress", registry.CommandCompress, bodyCompress, "Compress a prompt's chunks in place; "+
@@ -184,8 +184,8 @@ var bodyPin = slices.Concat(rest.Schema{
 	fieldEventID,
 }, scopeFields, rest.Schema{
 	{Name: "ttl_seconds", Kind: rest.KindFloat, Nullable: true, Max: prompt.MaxTTLSeconds,
-		Doc: "End the pin after this time, which needs the engine plugin. Repeating a pin replaces its expiry. " +
-			"Default: 0, which pins the prompt until it is unpinned."},
+		Doc: "End the pin after this time, which needs the engine plugin. A longer pin of the prompt keeps its " +
+			"expiry. Default: 0, which pins the prompt until it is unpinned."},
 	rest.Misspelled(prompt.TTLLookalikes, prompt.TTLHint),
 })
 

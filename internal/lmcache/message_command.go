@@ -52,6 +52,9 @@ type (
 		NumTokens int64 `wire:"num_tokens"`
 		// Limited is true if the engine plugin has cut the pin short, because pins may take only half of a cache.
 		Limited bool `wire:"kvctrl_limited,optional" omit:"zero"`
+		// LongerTTL is what remains of the prompt's earlier pin in milliseconds, or -1 if that does not expire. It is 0
+		// unless the engine plugin has kept that expiry, because the command asked for less.
+		LongerTTL int64 `wire:"kvctrl_longer_ttl_ms,optional" omit:"zero"`
 		// Pins is the engine plugin's response to a listing, in JSON.
 		Pins string `wire:"kvctrl_pins,optional" omit:"zero"`
 	}

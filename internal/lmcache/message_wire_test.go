@@ -189,7 +189,7 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, row wireRow
 func deleteUnsetPluginFields(v map[string]any) {
 	zeroValues := map[string]any{
 		"report": "",
-		"plugin": "0", "registration_id": "0", "time_limit": "0", "limited": false, "pins": "",
+		"plugin": "0", "registration_id": "0", "time_limit": "0", "limited": false, "longer_ttl": "0", "pins": "",
 		"dest_instance": "", "dest_worker": "0", "prompt_digest": "", "ended_pin": false, "pinned_tokens": "0",
 	}
 	for field, zero := range zeroValues {

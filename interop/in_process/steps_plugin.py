@@ -454,7 +454,7 @@ def _(f: PluginFixture) -> Any:
 
 
 @step("pin-lost", "list the pins that have used up the limit, and release them without their tokens",
-      whole_caches(listed=[["lost", CPU, CACHE_CHUNKS // 2, None], ["lost-on-disk", DISK, 2, 1]], blocked=True,
+      whole_caches(listed=[["lost-on-disk", DISK, 2, 1], ["lost", CPU, CACHE_CHUNKS // 2, None]], blocked=True,
                    released=CACHE_CHUNKS // 2 + 2, left=[], files=[False, False], kept=0, unmodified=409))
 def _(f: PluginFixture) -> Any:
     on_disk = f.new_prompt(f.second, 2)
@@ -482,20 +482,24 @@ def _(f: PluginFixture) -> Any:
     )
 
 
-@step("pin-ttl", "pin a prompt for an hour and then for two seconds, and stop the controller",
-      whole_caches(kept=[4, 0], unmodified=409))
+@step("pin-ttl", "pin a prompt for an hour and for two seconds, then only for two seconds, and stop the controller",
+      whole_caches(kept=[4, 0], longer=[True, 1], unmodified=409))
 def _(f: PluginFixture) -> Any:
     unmodified = f.command("/pin", f.unmodified, f.new_prompt(f.unmodified, 1), ttl_seconds=2)
     prompt = f.new_prompt(f.first, 4)
     f.command("/pin", f.first, prompt, ttl_seconds=3600)
+    request = {"instance_id": f.first.instance, "location": CPU, "tokens": list(range(*prompt)), "ttl_seconds": 2}
+    _, shorter = f.controller.endpoint.request("POST", "/pin", request, 60)
+    longer = ["a longer pin" in str(shorter["warnings"]), *(round(pin["expires_in_seconds"] / 3600) for pin in f.pins(f.first))]
     kept = [f.survivors(f.first, prompt)]
+    f.command("/unpin", f.first, prompt)
     f.command("/pin", f.first, prompt, ttl_seconds=2)
     f.controller.kill()
     wait_until("the pin expires", lambda: f.first.room() == CACHE_CHUNKS)
     kept.append(f.survivors(f.first, prompt))
     f.controller.start()
     f.wait_settled()
-    return f.with_room(kept=kept, unmodified=unmodified["status"])
+    return f.with_room(kept=kept, longer=longer, unmodified=unmodified["status"])
 
 
 @step("slow-exchange", "both engines copy a prompt to each other, and need 8 s for it",

@@ -3,6 +3,7 @@ package e2e
 import (
 	"encoding/json"
 	"net/http"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -46,11 +47,10 @@ func TestPins_AreListedAndReleasedWithoutTokens(t *testing.T) {
 	older := engine(t, leader, simworker.Options{Instance: "older", Plugin: pluginwire.OldestSupported - 1})
 	c.Converge()
 	_, out, _ := runCLI(t, addr, "pins", "a")
-	for _, want := range []string{"a LocalCPUBackend 0,1 512 2", " hour", "a LocalCPUBackend 1 256 never one-rank",
-		"a LocalDiskBackend 0,1 256 never disk"} {
-		if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
-			t.Errorf("kvctrld pins a lacks %q:\n%s", want, out)
-		}
+	want := strings.ReplaceAll("CREATED EXPIRES OPERATION a LocalCPUBackend 0,1 512 TIME TIME hour "+
+		"a LocalDiskBackend 0,1 256 TIME never disk a LocalCPUBackend 1 256 TIME never one-rank", "TIME", `20\S+ \S+`)
+	if !regexp.MustCompile(want).MatchString(strings.Join(strings.Fields(out), " ")) {
+		t.Errorf("kvctrld pins a does not match %q:\n%s", want, out)
 	}
 	wantCLI(t, addr, 0, []string{"one-rank", `"older", are not listed`}, "pins")
 	wantCLI(t, addr, 0, []string{`"event_id":"hour"`, `"unlisted_engines":1`}, "pins", "--json")

@@ -2,12 +2,16 @@ package e2e
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 	"github.com/kvctrl/kvctrl/registry"
@@ -45,7 +49,6 @@ func TestPins_EndWithThePlugin(t *testing.T) {
 	}
 
 	a.Store(prompt(0))
-	wantCLI(t, addr, 0, []string{"pinned 256"}, "pin", "a", "--tokens", "0..255")
 	wantCLI(t, addr, 0, []string{"pinned 256"}, "pin", "a", "--tokens", "0..255", "--ttl", "1ns")
 	Eventually(t, formTimeout, "the pin's expiry", func() error {
 		if turnOver(a, capacity, prompt(0)) {
@@ -83,6 +86,71 @@ func TestPins_EndWithThePlugin(t *testing.T) {
 		if !strings.Contains(metrics, "kvctrl_engine_plugin"+want) {
 			t.Errorf("the metrics lack kvctrl_engine_plugin%s", want)
 		}
+	}
+}
+
+// The plugin of 0.17 would shorten a pin, so there, the leader must prevent that.
+func TestPins_NeverShortenAnother(t *testing.T) {
+	t.Parallel()
+	c := StartCluster(t, 1, ClusterOptions{})
+	c.awaitLevel(registry.NewestLevel)
+	r := c.Leader()
+	protocols := map[string]int64{"current": pluginwire.Current, "previous": pluginwire.Reports}
+	for name, protocol := range protocols {
+		for rank := range int64(2) {
+			w := engine(t, r, simworker.Options{Instance: name, Rank: rank, Plugin: protocol})
+			w.Store(tokenSequence(0, 512))
+			w.StoreKeys(simworker.LocalDisk, w.Chunks(prompt(0)))
+		}
+	}
+	newClient(t, r).found(t, prompt(0), "current", "previous")
+
+	for name, protocol := range protocols {
+		for i, step := range []struct {
+			path, location string
+			tokens, ttl    int
+			warning        string
+			want           string // the operation and the hours that are left of each pin
+		}{
+			{"/pin", "cpu", 256, 7200, "", "0:2"},
+			{"/pin", "cpu", 256, 60, "it expires in ", "0:2"},
+			{"/pin", "cpu", 256, 10800, "", "2:3"},
+			{"/pin", "cpu", 256, 0, "", "3:never"},
+			{"/pin", "cpu", 256, 60, "it does not expire", "3:never"},
+			{"/pin", "cpu", 300, 3600, "", "3:never 5:1"}, // the same chunks
+			{"/pin", "cpu", 512, 3600, "", "3:never 5:1 6:1"},
+			{"/pin", "disk", 256, 3600, "", "3:never 5:1 6:1 7:1"},
+			{"/unpin", "cpu", 256, 0, "", "5:1 6:1 7:1"},
+			{"/pin", "cpu", 256, 3600, "", "5:1 6:1 7:1 9:1"},
+		} {
+			response := string(c.mustPost(r, http.StatusOK, step.path, jsonMap{"instance_id": name,
+				"location": step.location, "tokens": tokenRange(0, step.tokens), "ttl_seconds": step.ttl,
+				"event_id": fmt.Sprint(name, i)}))
+			if !strings.Contains(response, step.warning) || step.warning == "" && strings.Contains(response, "warn") {
+				t.Errorf("%s, step %d: got %s, want the warning %q", name, i, response, step.warning)
+			}
+			var list httpapi.Pins
+			if err := json.Unmarshal([]byte(text(t, r, "/pins?instance_id="+name)), &list); err != nil {
+				t.Fatal(err)
+			}
+			var got []string
+			for _, pin := range list.Pins {
+				left := "never"
+				if pin.ExpiresIn != nil {
+					left = fmt.Sprintf("%.0f", *pin.ExpiresIn/3600)
+				}
+				got = append(got, strings.TrimPrefix(pin.EventID, name)+":"+left)
+			}
+			if protocol == pluginwire.Reports { // Its pins have no times.
+				slices.Sort(got)
+			}
+			if strings.Join(got, " ") != step.want {
+				t.Errorf("%s, step %d: got the pins %q, want %q", name, i, got, step.want)
+			}
+		}
+	}
+	if _, out, _ := runCLI(t, r.URL(""), "pins", "previous"); !regexp.MustCompile(`512 +- +20`).MatchString(out) {
+		t.Errorf("got this list, want a dash for the unknown time:\n%s", out)
 	}
 }
 

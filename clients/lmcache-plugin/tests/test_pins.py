@@ -74,22 +74,58 @@ class PinsTest(unittest.TestCase):
         self.unpin("ab?")
         self.assertEqual(self.memory.held(), "")
 
-    def test_repeating_a_pin_replaces_its_expiry(self) -> None:
-        # The TTLs of the two pins, and the chunks that are held after 4, 10 and 20 seconds.
-        for first, second, held in (
-            (5, 20, ["a", "a", ""]),
-            (20, 5, ["a", "", ""]),
-            (None, 5, ["a", "", ""]),
-            (5, None, ["a", "a", "a"]),
+    def test_a_pin_never_shortens_another(self) -> None:
+        # The TTLs of the two pins, what the second reports, and the chunks that are held after 4, 10 and 20 seconds.
+        for first, second, longer_ttl_ms, held in (
+            (5, 20, 0, ["a", "a", ""]),
+            (5, 5, 0, ["a", "", ""]),
+            (20, 5, 20_000, ["a", "a", ""]),
+            (None, 5, _pins.FOREVER, ["a", "a", "a"]),
+            (5, None, 0, ["a", "a", "a"]),
+            (None, None, 0, ["a", "a", "a"]),
         ):
             with self.subTest(first=first, second=second):
+                self.unpin("a")
                 self.pin("a", first)
-                self.pin("a", second)
+                self.assertEqual(self.respond_to_pin("a", second), _pins.Response(1, False, longer_ttl_ms))
                 seen = []
                 for seconds in 4, 6, 10:
                     self.advance(seconds)
                     seen.append(self.memory.held())
                 self.assertEqual(seen, held)
+
+    def test_a_pin_keeps_its_time_and_names_the_command_that_set_its_expiry(self) -> None:
+        def pin(command_id: str, ttl: float) -> tuple[str, float]:
+            with mock.patch("time.time", lambda: 1000 + self.now):
+                self.pins.pin([1], [(1, hold_page(self.memory.backend, key("a")))], ttl, command_id)
+            self.advance(1)
+            [listed] = self.page()["pins"]
+            return listed["id"], listed["created"]
+
+        self.assertEqual([pin("first", 10), pin("shorter", 5), pin("longer", 20)], [("first", 1000), ("first", 1000), ("longer", 1000)])
+        self.pins.unpin([1])
+        self.assertEqual(pin("again", 5), ("again", 1003))
+
+    def test_a_limit_takes_nothing_from_a_repeated_pin(self) -> None:
+        self.pin("abcd")
+        self.memory.hot_cache["b"] = Page()
+        self.assertEqual(self.respond_to_pin("abcd", ttl=1), _pins.Response(4, False, _pins.FOREVER))
+
+    def test_a_repeated_pin_covers_what_is_cached_now(self) -> None:
+        page = self.memory.hot_cache.pop("b")
+        self.assertEqual(self.pin("abc"), 1)
+        self.memory.hot_cache["b"] = page
+        self.assertEqual(self.pin("abc", ttl=1), 3)
+        del self.memory.hot_cache["c"]
+        self.assertEqual(self.pin("abc", ttl=1), 2)
+        self.assertEqual(self.listed(), {"abc": (2, None)})
+
+    def test_a_timer_that_is_due_spares_a_pin_that_has_just_been_restored(self) -> None:
+        self.pin("a", ttl=5)
+        earlier = _pins.Description("a", 1, 0, None, [(1, key("a"))])
+        self.loop.call_at(4, self.pins.restore, _pins.digest([ord("a")]), earlier, lambda _: None, lambda: True)
+        self.advance(5)
+        self.assertEqual(self.listed(), {"a": (1, None)})
 
     def test_limit_counts_shared_chunks_once(self) -> None:
         results = [self.respond_to_pin(prompt) for prompt in ("abc", "abd", "abc", "abef", "g")]
@@ -202,14 +238,16 @@ class PinsTest(unittest.TestCase):
             ttl = rng.choice([None, 1.5, 3.5])
             if rng.random() < 0.6:
                 length = self.pin(prompt, ttl)
-                pinned[prompt] = prompt[:length], self.now + (ttl or math.inf)
+                prefix, expiry = pinned.get(prompt, ("", 0))
+                self.assertGreaterEqual(length, len(prefix))
+                pinned[prompt] = prompt[:length], max(expiry, self.now + (ttl or math.inf))
             else:
                 prefix, _ = pinned.pop(prompt, ("", 0))
                 self.assertEqual(self.unpin(prompt), len(prefix))
             self.advance(rng.randrange(2))
-            pinned = {name: (prefix, expiry) for name, (prefix, expiry) in pinned.items() if expiry > self.now}
+            pinned = {name: (prefix, expiry) for name, (prefix, expiry) in pinned.items() if prefix and expiry > self.now}
 
-            prefixes = {name: prefix for name, (prefix, _) in pinned.items() if prefix}
+            prefixes = {name: prefix for name, (prefix, _) in pinned.items()}
             self.assertEqual(set(self.memory.held()), set("".join(prefixes.values())))
             self.assertLessEqual(len(self.memory.held()), 4)
             listed_lengths = {name: tokens for name, (tokens, _) in self.listed().items()}

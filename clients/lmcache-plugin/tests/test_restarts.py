@@ -3,14 +3,16 @@
 import errno
 import gc
 import os
+import time
 import unittest
 from pathlib import Path
 from unittest import mock
 
 from fake_volume import CHUNK_BYTES, Volume, overwrite
-from kvctrl_lmcache._cache import _directories, _disk
+from kvctrl_lmcache._cache import _directories, _disk, _pins
+from kvctrl_lmcache._lmcache import DISK
 from kvctrl_lmcache._reports import _message
-from kvctrl_lmcache._restarts import _journal, _keeper, _leftovers, _owners, _recorder
+from kvctrl_lmcache._restarts import _journal, _keeper, _leftovers, _owners, _recorder, _saved_pins
 
 LOG = "kvctrl_lmcache"
 
@@ -123,6 +125,24 @@ class ChunksTest(VolumeTest):
             self.volume.settle()
         rank.load_weights("old")
         self.assertFalse(rank.keeper.is_persistent)
+
+    def test_a_disk_is_persistent_only_if_a_successor_can_read_its_record(self):
+        def is_persistent_after_a_while():
+            self.volume.now += _keeper.TIDY_SECONDS
+            self.volume.settle()
+            return _message._describe_disk(rank)["disk"]["persistent"]
+
+        cannot_write = mock.patch.object(_owners, "write", side_effect=OSError(errno.EROFS, "read-only"))
+        [rank] = self.volume.launch("a")
+        with cannot_write, self.assertLogs(LOG, "WARNING"):
+            self.assertFalse(is_persistent_after_a_while())
+        self.assertTrue(is_persistent_after_a_while())
+        with cannot_write:
+            self.assertRaises(OSError, rank.keeper._publish, predecessors=["other"])
+            self.assertTrue(is_persistent_after_a_while())  # The earlier record has the identity.
+            os.remove(Path(rank.disk.path, _owners.NAME))
+            self.assertFalse(is_persistent_after_a_while())
+        self.assertTrue(is_persistent_after_a_while())
 
     def test_a_directory_has_its_identity_only_with_its_first_weights(self):
         for updates, want in (["new"], ""), (["new", "old"], "c"), (["old"], "c"):
@@ -374,13 +394,65 @@ class PinsTest(VolumeTest):
         _directories._close(_directories.claim_of(disk)._lock)
         self.assertEqual(self.volume.start("a").contents(), {})
 
-    def test_a_newer_pin_stays(self):
+    def test_a_pin_that_arrives_before_the_earlier_one_is_back_shortens_nothing(self):
+        # The earlier pin of "ab" has no TTL, and that of "ac" has 899 seconds left.
+        for prompt, ttl, want in ("ab", 50, None), ("ab", 0.5, None), ("ac", 50, 899), ("ac", 0.5, 899), ("ac", 2000, 2000), ("ac", None, None):
+            for is_killed in False, True:
+                self.leave_pins()
+                started = self.volume.now
+                [rank] = self.volume.launch("a", is_identified=False)
+                rank.store("a")
+                rank.command(prompt, f";ttl={ttl}" if ttl else "")
+                rank.step()  # The shortest pins expire here.
+                rank.identify()
+                if is_killed:
+                    rank.step()
+                    rank.kill()
+                    [rank] = self.volume.launch("a")
+                self.volume.settle()
+                for _ in range(2):
+                    tokens, left = rank.pins()[prompt]
+                    self.assertEqual((tokens, left and left + self.volume.now - started), (2, want), (prompt, ttl, is_killed))
+                    rank.stop()
+                    rank = self.volume.start("a")
+                self.volume.wipe()
+
+    def test_an_unpin_makes_way_for_a_shorter_pin_before_the_earlier_one_is_back(self):
         self.leave_pins()
         [rank] = self.volume.launch("a")
-        rank.store("ac")
-        rank.command("ac")
+        rank.store("ab")
+        rank.command("ab", ";unpin")
+        rank.command("ab", ";ttl=500")
+        expires = self.volume.now + 500
         self.volume.settle()
-        self.assertEqual(rank.pins()["ac"], (2, None))
+        self.assertEqual(rank.pins()["ab"], (2, expires - self.volume.now))
+
+    def test_a_pin_keeps_its_time(self):
+        rank = self.volume.start("a")
+        rank.store("ab")
+        rank.command("ab")
+        name, created = _pins.digest(list(b"ab")), time.time()
+        for is_repeated in False, True, False:
+            rank.stop()
+            [rank] = self.volume.launch("a")
+            if is_repeated:
+                rank.store("ab")
+                rank.command("ab")
+            self.volume.settle()
+            self.assertEqual(_pins.of(rank, DISK).get(name).created, created)
+
+    def test_a_pin_that_cannot_be_saved_keeps_its_earlier_file_unless_it_was_released(self):
+        for is_released, want in (False, {"a": (1, None)}), (True, {}):
+            rank = self.volume.start("a")
+            rank.store("a")
+            rank.command("a")
+            if is_released:
+                _pins.end(rank.disk, _pins.digest(list(b"a")))  # as a move does, which saves nothing itself
+            with mock.patch.object(_saved_pins, "write", side_effect=OSError(errno.EIO, "broken")), self.assertLogs(LOG, "WARNING"):
+                rank.command("a", ";ttl=500")
+            rank.stop()
+            self.assertEqual(self.volume.start("a").pins(), want)
+            self.volume.wipe()
 
 
 class RoomTest(VolumeTest):

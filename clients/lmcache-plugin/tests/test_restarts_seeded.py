@@ -83,8 +83,13 @@ class Run:
 
     def pin(self, rank):
         prompt = self.rng.choice(PROMPTS)
-        if rank.command(prompt, self.rng.choice(("", ";ttl=50"))).num_tokens:
+        before = rank.pins()
+        if rank.command(prompt, self.rng.choice(("", ";ttl=50", ";ttl=5"))).num_tokens:
             self.released.get(rank, set()).discard(prompt)
+        after = rank.pins()
+        for name, (tokens, ttl) in before.items():
+            self.test.assertGreaterEqual(after[name][0], tokens, "a pin has shortened another")
+            self.test.assertTrue(after[name][1] is None or ttl is not None and after[name][1] >= ttl, "a pin has shortened another")
 
     def unpin(self, rank):
         prompt = self.rng.choice(PROMPTS)

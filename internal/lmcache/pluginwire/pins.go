@@ -13,6 +13,9 @@ import (
 // maxTTLSeconds exceeds every TTL that a pin can have, and still fits in a time.Duration.
 const maxTTLSeconds = 1e9
 
+// Forever is the lmcache.PinWorkerRetMsg.LongerTTL of a pin that does not expire.
+const Forever = -1
+
 // The plugin's limits on the pins of one cache, and on a page of their listing.
 const (
 	MaxPins  = 10_000
@@ -45,12 +48,14 @@ type PinPage struct {
 // ListedPin is the pin of one prompt.
 type ListedPin struct {
 	Prompt    string `json:"prompt"` // a digest of its tokens
-	CommandID string `json:"id"`     // the worker_event_id of the command that has made or last repeated the pin
+	CommandID string `json:"id"`     // the worker_event_id of the command that has set the pin's expiry
 	Tokens    int64  `json:"tokens"` // the length of the pinned prefix
 	// TTL is the number of seconds that are left on the engine's clock, or nil if the pin does not expire.
 	TTL *float64 `json:"ttl"`
 	// Length is that of the whole prompt. It is 0 before version 0.17 of the plugin.
 	Length int64 `json:"length"`
+	// Created is when the prompt was first pinned, in Unix seconds on the engine's clock. It is 0 before version 0.18.
+	Created float64 `json:"created,omitempty"`
 }
 
 // ParsePinPage decodes and validates the response to a ListPins.

@@ -14,8 +14,8 @@ func TestListPins(t *testing.T) {
 	}
 
 	got, err := ParsePinPage(`{"pins":[{"prompt":"0b","id":"x","tokens":256,"ttl":null},`+
-		`{"prompt":"0c","id":"y","tokens":512,"ttl":1.5,"length":600}],"more":false}`, request)
-	want := PinPage{Pins: []ListedPin{{"0b", "x", 256, nil, 0}, {"0c", "y", 512, new(1.5), 600}}}
+		`{"prompt":"0c","id":"y","tokens":512,"ttl":1.5,"length":600,"created":7.5}],"more":false}`, request)
+	want := PinPage{Pins: []ListedPin{{"0b", "x", 256, nil, 0, 0}, {"0c", "y", 512, new(1.5), 600, 7.5}}}
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v (%v), want %+v", got, err, want)
 	}

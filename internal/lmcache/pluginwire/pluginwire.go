@@ -16,9 +16,10 @@ const (
 	OldestSupported = 6 // version 0.15; an engine with an older plugin gets only the commands of an unmodified one
 	Fences          = 7 // the engine checks an lmcache.Fence, and a move or a compression spares other prompts' pins
 	Reports         = 8 // heartbeats have the engine's report, and the handshake of P2P executes nothing
+	KeepsLongerPins = 9 // a pin does not shorten its prompt's earlier one
 
 	// Current is the version that the plugin of this release announces.
-	Current = Reports
+	Current = KeepsLongerPins
 )
 
 // IsOutdated reports whether a protocol version is known, and lacks a repair of wrong answers. 0 is unknown.

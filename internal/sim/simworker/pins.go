@@ -8,17 +8,21 @@ import (
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
-// pinSet holds the pins on a chunk, by the last key of the pinned prompt.
-type pinSet map[lmcache.Key]promptPin
+// pinSet holds the pins on a chunk, by the pluginwire.PromptDigest of the pinned prompt.
+type pinSet map[string]promptPin
 
 type promptPin struct {
 	commandID string
-	prompt    string    // its pluginwire.PromptDigest
-	length    int64     // of the prompt
+	length    int64 // of the prompt
+	created   time.Time
 	expiry    time.Time // The zero time means never.
 }
 
 func (p promptPin) isActive() bool { return p.expiry.IsZero() || time.Now().Before(p.expiry) }
+
+func (p promptPin) outlasts(other promptPin) bool {
+	return !other.expiry.IsZero() && (p.expiry.IsZero() || p.expiry.After(other.expiry))
+}
 
 func (p pinSet) isActive() bool {
 	for _, pin := range p {
@@ -50,24 +54,47 @@ func (w *Worker) pin(m *lmcache.PinWorkerMsg) lmcache.Message {
 			return w.unpinAll(pin.Location)
 		}
 	}
-	keys := w.Chunks(toTokenIDs(m.Tokens))
+	ids := toTokenIDs(m.Tokens)
+	keys, prompt := w.Chunks(ids), pluginwire.PromptDigest(ids)
 	switch {
 	case pin.Clear:
 		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.clearKeys(pin.Location, keys))}
 	case pin.Release:
-		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.unpin(pin.Location, keys))}
+		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.unpin(pin.Location, prompt, keys))}
 	}
-	ids := toTokenIDs(m.Tokens)
-	added := promptPin{commandID: m.WorkerEventID, prompt: pluginwire.PromptDigest(ids), length: int64(len(ids))}
+	added := promptPin{commandID: m.WorkerEventID, length: int64(len(ids)), created: time.Now()}
 	if pin.TTL > 0 {
 		added.expiry = time.Now().Add(pin.TTL)
 	}
-	n, limited := w.store.pin(pin.Location, keys, added, limit)
-	return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(keys[:n]), Limited: limited}
+	var response lmcache.PinWorkerRetMsg
+	if earlier, ok := w.store.pinOf(pin.Location, prompt, keys); ok && w.opts.Plugin >= pluginwire.KeepsLongerPins {
+		added.created = earlier.created
+		if earlier.outlasts(added) {
+			added, response.LongerTTL = earlier, pluginwire.Forever
+			if !earlier.expiry.IsZero() {
+				response.LongerTTL = max(time.Until(earlier.expiry).Milliseconds(), 0)
+			}
+		}
+	}
+	n, limited := w.store.pin(pin.Location, prompt, keys, added, limit)
+	response.NumTokens, response.Limited = w.tokens(keys[:n]), limited
+	return &response
+}
+
+// pinOf returns the pin of a prompt, if it has an active one.
+func (s *store) pinOf(location, prompt string, keys []lmcache.Key) (pin promptPin, ok bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(keys) > 0 {
+		if e := s.cacheOf(location).chunks[keys[0]]; e != nil {
+			pin, ok = e.Value.(*chunk).pins[prompt]
+		}
+	}
+	return pin, ok && pin.isActive()
 }
 
 // pin pins the leading keys that a location holds, until limit chunks are pinned there, and returns their number.
-func (s *store) pin(location string, keys []lmcache.Key, pin promptPin, limit int) (n int, limited bool) {
+func (s *store) pin(location, prompt string, keys []lmcache.Key, pin promptPin, limit int) (n int, limited bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	cache := s.cacheOf(location)
@@ -87,19 +114,18 @@ func (s *store) pin(location string, keys []lmcache.Key, pin promptPin, limit in
 			limit--
 			c.pins = pinSet{}
 		}
-		c.pins[keys[len(keys)-1]] = pin
+		c.pins[prompt] = pin
 	}
 	return n, false
 }
 
 // unpin releases the pin of a prompt, and returns the keys that it covered.
-func (s *store) unpin(location string, keys []lmcache.Key) (released []lmcache.Key) {
+func (s *store) unpin(location, prompt string, keys []lmcache.Key) (released []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, key := range keys {
 		if e := s.cacheOf(location).chunks[key]; e != nil {
 			pins := e.Value.(*chunk).pins
-			prompt := keys[len(keys)-1]
 			if pin, ok := pins[prompt]; ok && pin.isActive() {
 				released = append(released, key)
 			}
@@ -132,11 +158,9 @@ func (s *store) endPin(location, prompt string, keys []lmcache.Key) (pinned int,
 			continue
 		}
 		pins := e.Value.(*chunk).pins
-		for last, pin := range pins {
-			if pin.prompt == prompt {
-				ended = ended || pin.isActive()
-				delete(pins, last)
-			}
+		if pin, ok := pins[prompt]; ok {
+			ended = ended || pin.isActive()
+			delete(pins, prompt)
 		}
 		if pins.isActive() {
 			pinned = i + 1

@@ -27,6 +27,9 @@ func (w *Worker) listPins(request pluginwire.ListPins) lmcache.Message {
 		if !p.expiry.IsZero() {
 			listed.TTL = new(max(time.Until(p.expiry).Seconds(), 0))
 		}
+		if w.opts.Plugin >= pluginwire.KeepsLongerPins {
+			listed.Created = float64(p.created.UnixMicro()) / 1e6
+		}
 		page.Pins = append(page.Pins, listed)
 	}
 	text, err := json.Marshal(page)
@@ -67,9 +70,9 @@ func (s *store) pinned(location string) map[string]pinnedPrompt {
 		return prompts
 	}
 	for key, e := range cache.chunks {
-		for _, pin := range e.Value.(*chunk).pins {
+		for name, pin := range e.Value.(*chunk).pins {
 			if pin.isActive() {
-				prompts[pin.prompt] = pinnedPrompt{pin, append(prompts[pin.prompt].keys, key)}
+				prompts[name] = pinnedPrompt{pin, append(prompts[name].keys, key)}
 			}
 		}
 	}

@@ -3,8 +3,9 @@
 from ._patches import Extend, Repair, Require, Supply, When, Wrap
 
 # The value of kvctrl_plugin in registrations and heartbeats. Version 2 added pins that end, 3 scopes and the list of pins,
-# 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, 6 the reads from peers, 7 the fence, and 8 the reports.
-PROTOCOL = 8
+# 4 the repair of the copies on a GPU, 5 the clears of a prompt and of a disk, 6 the reads from peers, 7 the fence, 8 the reports,
+# and 9 pins that never shorten another.
+PROTOCOL = 9
 
 ENGINE, CONNECTOR, MP, EARLY = When.ENGINE, When.CONNECTOR, When.MP, When.EARLY
 GUARD = EARLY | When.ANY_RELEASE

@@ -185,10 +185,11 @@ func TestMPCommands_SendTheRequestAndPrintTheResponse(t *testing.T) {
 			responses: map[string]string{
 				"GET /cache/pin-objects": `{"total":3,"pins":[{"pin_id":"a:1","kind":"named",` +
 					`"model_name":"m","world_size":2,"tags":{"lora":"x"},"chunks":7,"expires_at":1798000000.0,` +
-					`"renew_seconds":60}]}`,
+					`"renew_seconds":60,"created_at":1797000000.0}]}`,
 			},
 			wantRequest: "cache_salt=t",
-			wantStdout:  []string{"a:1", "(renews for 1m0s)", "lora=x", "2 more; continue with --offset 1"},
+			wantStdout: []string{"a:1", "CREATED", formatExpiry(1797000000), "(renews for 1m0s)", "lora=x",
+				"2 more; continue with --offset 1"},
 		},
 		{
 			name: "chunk-size with pins",

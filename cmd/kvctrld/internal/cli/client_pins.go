@@ -235,10 +235,18 @@ func (c *pinsCommand) enginePins(engines []selectedEngine) (lists []httpapi.Pins
 	return lists, unlisted + len(older)
 }
 
+// formatCreation formats the time at which a pin was made, which is 0 if it is unknown.
+func formatCreation(unixSeconds float64) string {
+	if unixSeconds == 0 {
+		return "-"
+	}
+	return formatExpiry(unixSeconds)
+}
+
 // printEnginePins prints a page of each engine's pins as one table. offset is the number of pins before each page.
 func printEnginePins(w io.Writer, lists []httpapi.Pins, offset int) {
 	now := time.Now()
-	row(w, "INSTANCE", "LOCATION", "WORKERS", "TOKENS", "EXPIRES", "OPERATION")
+	row(w, "INSTANCE", "LOCATION", "WORKERS", "TOKENS", "CREATED", "EXPIRES", "OPERATION")
 	for _, list := range lists {
 		for _, pin := range list.Pins {
 			expires := "never"
@@ -246,7 +254,8 @@ func printEnginePins(w io.Writer, lists []httpapi.Pins, offset int) {
 				expires = now.Add(time.Duration(*pin.ExpiresIn * float64(time.Second))).Format(time.DateTime)
 			}
 			workers := strings.ReplaceAll(strings.Trim(fmt.Sprint(pin.Workers), "[]"), " ", ",")
-			row(w, list.Instance, pin.Location, workers, pin.NumTokens, expires, pin.EventID)
+			row(w, list.Instance, pin.Location, workers, pin.NumTokens, formatCreation(pin.Created), expires,
+				pin.EventID)
 		}
 	}
 	for _, list := range lists {

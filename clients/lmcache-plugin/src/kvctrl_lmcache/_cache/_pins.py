@@ -1,7 +1,7 @@
 """The pin command. kvctrl sends its options as a suffix of the location, which other engines take for an unknown one.
 
 LocalCPUBackend             pins the prompt
-LocalCPUBackend;ttl=90.5    pins it for that many seconds
+LocalCPUBackend;ttl=90.5    pins it for at least that many seconds
 LocalCPUBackend;unpin       releases its pin
 LocalCPUBackend;unpin=NAME  releases the pin of the prompt with that digest
 LocalCPUBackend;unpin-all   releases all pins of the cache, or of both caches if the location is empty
@@ -12,10 +12,11 @@ import hashlib
 import json
 import math
 import threading
+import time
 from array import array
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, cast
 from weakref import WeakKeyDictionary
 
@@ -27,6 +28,7 @@ MAX_PINS = 10_000  # in one cache. Prompts that differ only after their last cac
 PAGE_SIZE, MAX_COMMAND_ID = 1000, 150  # These keep a page below 1 MiB, which is the most that kvctrl reads.
 UNPIN, UNPIN_ALL, LIST = "unpin", "unpin-all", "list="
 ALL = "*"  # in place of a prompt's digest
+FOREVER = -1  # in place of a TTL in a response
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,7 @@ class Response:
 
     num_tokens: int = 0
     kvctrl_limited: bool = False  # A limit has cut the prefix short.
+    kvctrl_longer_ttl_ms: int = 0  # what remains of the prompt's earlier pin, if that outlasts the command's TTL
     kvctrl_pins: str = ""  # a page of the list, in JSON
 
 
@@ -49,9 +52,10 @@ class Removal(int):
 class _Pin:
     name: str  # its prompt's digest
     length: int  # of its whole prompt
-    command_id: str  # of the command that has made or last repeated it
-    chunks: list[tuple[int, Hold]]  # with the length of the prefix that each completes
-    expires: float | None  # by the loop's clock
+    created: float  # a date
+    command_id: str = ""  # of the command that has set its expiry
+    expires: float = -math.inf  # by the loop's clock. It only grows, and is infinite for a pin without a TTL.
+    chunks: list[tuple[int, Hold]] = field(default_factory=list)  # with the length of the prefix that each completes
     timer: TimerHandle | None = None
 
     @property
@@ -62,6 +66,7 @@ class _Pin:
 class Description(NamedTuple):
     command_id: str
     length: int
+    created: float
     ttl: float | None  # what remains of it
     chunks: list[tuple[int, Key]]
 
@@ -71,12 +76,17 @@ class Observer(Protocol):
 
     def changed(self, name: str) -> None: ...
 
+    def ended(self, name: str) -> None: ...
+
     def released(self, name: str) -> None:
-        """It is called even if no such pin exists. The name can be ALL."""
+        """A command has released the pin, whether or not it exists. The name can be ALL."""
 
 
 class Pins:
-    """The pinned prompts of one cache. Each holds a prefix of its own, so prompts that share chunks end independently."""
+    """The pinned prompts of one cache. Each holds a prefix of its own, so prompts that share chunks end independently.
+
+    All who pin a prompt share its pin, so that lasts as long as the longest of them has asked.
+    """
 
     def __init__(self, max_bytes: int, loop: AbstractEventLoop) -> None:
         """All methods but cut, get and restore must be called in the loop's thread."""
@@ -88,20 +98,27 @@ class Pins:
         self.lock = threading.Lock()  # It is taken before those of the backends.
 
     def pin(self, prompt: Tokens, chunks: Iterable[tuple[int, Hold | None]], ttl: float | None, command_id: str = "") -> Response:
-        """Replaces the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
+        """Makes or extends the prompt's pin, and returns the length of the pinned prefix. It reads chunks only as far as it pins them."""
         with self.lock:
-            pin = _Pin(digest(prompt), len(prompt), command_id[:MAX_COMMAND_ID], [], None if ttl is None else self._loop.time() + ttl)
-            is_limited = self._add(pin, chunks)
+            name = digest(prompt)
+            pin = self._pins.get(name) or _Pin(name, len(prompt), time.time())
+            is_outlasted = not self._prolong(pin, ttl, command_id[:MAX_COMMAND_ID])
+            is_limited = self._cover(pin, enumerate(chunks))
+            remaining = self._remaining(pin) if is_outlasted and pin.chunks else 0
+            response = Response(pin.tokens, is_limited, FOREVER if remaining is None else round(1000 * remaining))
         self._start_timer(pin)
-        return Response(pin.tokens, is_limited)
+        return response
 
     def restore(self, name: str, earlier: Description, hold: Callable[[Key], Hold | None], is_wanted: Callable[[], bool]) -> bool:
-        """Brings back an earlier run's pin, unless the prompt has a newer one, and reports whether any of it has come back."""
+        """Brings back an earlier run's pin, merges it with any newer one of its prompt, and reports whether the prompt is pinned."""
         with self.lock:
-            if name in self._pins or not is_wanted():
+            if not is_wanted():
                 return False
-            pin = _Pin(name, earlier.length, earlier.command_id, [], None if earlier.ttl is None else self._loop.time() + earlier.ttl)
-            self._add(pin, ((length, hold(key)) for length, key in earlier.chunks))
+            pin = self._pins.get(name) or _Pin(name, earlier.length, earlier.created)
+            pin.created = min(pin.created, earlier.created)
+            self._prolong(pin, earlier.ttl, earlier.command_id)
+            held = len(pin.chunks)
+            self._cover(pin, enumerate(((length, hold(key)) for length, key in earlier.chunks[held:]), held))
         self._loop.call_soon_threadsafe(self._start_timer, pin)
         return bool(pin.chunks)
 
@@ -109,7 +126,7 @@ class Pins:
         with self.lock:
             if (pin := self._pins.get(name)) is None:
                 return None
-            return Description(pin.command_id, pin.length, self._remaining(pin), [(length, hold.key) for length, hold in pin.chunks])
+            return Description(pin.command_id, pin.length, pin.created, self._remaining(pin), [(end, hold.key) for end, hold in pin.chunks])
 
     def unpin(self, prompt: Tokens) -> int:
         """Returns the length of the prefix that was pinned."""
@@ -153,38 +170,61 @@ class Pins:
                 if not pin.chunks:
                     self._remove(pin.name)
 
-    def _add(self, pin: _Pin, chunks: Iterable[tuple[int, Hold | None]]) -> bool:
-        """Reports whether a limit has cut the pin short."""
+    def _prolong(self, pin: _Pin, ttl: float | None, command_id: str) -> bool:
+        """Gives a pin a command's expiry and ID. It returns False instead if the pin lasts longer already."""
+        expires = math.inf if ttl is None else self._loop.time() + ttl
+        if expires < pin.expires:
+            return False
+        pin.expires, pin.command_id = expires, command_id
+        return True
+
+    def _cover(self, pin: _Pin, chunks: Iterable[tuple[int, tuple[int, Hold | None]]]) -> bool:
+        """Takes chunks with their positions in the prompt, and lists the pin if it has any. Reports whether a limit has cut it short."""
         is_limited = False
-        for length, hold in chunks:
+        for position, (length, hold) in chunks:
             if hold is None:
+                self._shorten(pin, position)  # The pin protects nothing beyond a chunk that has left the cache.
                 break
             self._usage.add(hold.copy, hold.size)
-            self._by_chunk.setdefault(hold.key, set()).add(pin)
-            pin.chunks.append((length, hold))
-            if self._usage.bytes > self._max_bytes or (len(self._pins) >= MAX_PINS and pin.name not in self._pins):
-                self._shorten(pin, len(pin.chunks) - 1)
+            if position < len(pin.chunks):  # The cache may have another copy by now. No limit takes away what the pin has.
+                self._release(pin.chunks[position][1])
+                pin.chunks[position] = length, hold
+            elif self._usage.bytes > self._max_bytes or (len(self._pins) >= MAX_PINS and pin.name not in self._pins):
+                self._release(hold)
                 is_limited = True
                 break
-        self._remove(pin.name)
+            else:
+                self._by_chunk.setdefault(hold.key, set()).add(pin)
+                pin.chunks.append((length, hold))
         if pin.chunks:
             self._pins[pin.name] = pin
             if self.observer:
                 self.observer.changed(pin.name)
+        else:
+            self._remove(pin.name)
         return is_limited
 
     def _start_timer(self, pin: _Pin) -> None:
         with self.lock:
-            if pin.expires is not None and self._pins.get(pin.name) is pin:
-                pin.timer = self._loop.call_at(pin.expires, self.end, pin.name)
+            if pin.timer:
+                pin.timer.cancel()
+            if pin.expires < math.inf and self._pins.get(pin.name) is pin:
+                pin.timer = self._loop.call_at(pin.expires, self._expire, pin, pin.expires)
+
+    def _expire(self, pin: _Pin, expires: float) -> None:
+        """This is no release, so an earlier run's longer pin can still come back. That may also have happened just now."""
+        with self.lock:
+            if self._pins.get(pin.name) is pin and pin.expires == expires:
+                self._remove(pin.name)
 
     def _remaining(self, pin: _Pin) -> float | None:
-        return None if pin.expires is None else round(max(pin.expires - self._loop.time(), 0), 3)
+        return None if pin.expires == math.inf else round(max(pin.expires - self._loop.time(), 0), 3)
 
     def _describe(self, name: str) -> dict[str, object]:
         pin = self._pins[name]
         # kvctrl gets the time that is left, because its clock may differ from ours.
-        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "length": pin.length, "ttl": self._remaining(pin)}
+        return {"prompt": name, "id": pin.command_id, "tokens": pin.tokens, "length": pin.length, "ttl": self._remaining(pin),
+                "created": round(pin.created, 6)}
 
     def _remove(self, name: str) -> int:
         pin = self._pins.pop(name, None)
@@ -194,18 +234,23 @@ class Pins:
         if pin.timer:
             pin.timer.cancel()
         self._shorten(pin, 0)
+        if self.observer:
+            self.observer.ended(name)
         return tokens
 
     def _shorten(self, pin: _Pin, chunks: int) -> None:
-        if self.observer:
+        if self.observer and len(pin.chunks) > chunks:
             self.observer.changed(pin.name)
         while len(pin.chunks) > chunks:
             _, hold = pin.chunks.pop()
-            self._usage.remove(hold.copy, hold.size)
             self._by_chunk[hold.key].remove(pin)
             if not self._by_chunk[hold.key]:
                 del self._by_chunk[hold.key]
-            hold.release()
+            self._release(hold)
+
+    def _release(self, hold: Hold) -> None:
+        self._usage.remove(hold.copy, hold.size)
+        hold.release()
 
 
 _by_backend: WeakKeyDictionary[object, Pins] = WeakKeyDictionary()

@@ -65,7 +65,7 @@ class Adoption:
         while batch := list(islice(offers, BATCH_FILES)):
             yield from self._adopt(batch, is_pinned=True)
         ttl = None if saved.expires is None else saved.expires - time.time()
-        pin = _pins.Description(saved.command_id, saved.length, ttl, [(length, self._key(chunk)) for length, chunk in saved.chunks])
+        pin = _pins.Description(saved.command_id, saved.length, saved.created, ttl, [(end, self._key(chunk)) for end, chunk in saved.chunks])
         with self._lock:
             self.pins += not self.is_cancelled and _pins.restore(self._engine, name, pin, lambda: recorder.may_restore(name))
         with contextlib.suppress(OSError):

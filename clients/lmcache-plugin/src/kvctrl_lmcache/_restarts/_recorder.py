@@ -112,6 +112,7 @@ class PinRecorder:
     def __init__(self, disk: DiskBackend, pins: _pins.Pins) -> None:
         self.pins, self._disk = pins, disk
         self._changed: set[str] = set()
+        self._ended: set[str] = set()  # Their files must go, even if their prompts have new pins.
         self._released: set[str] = set()  # since the last call of take_released
         self._barred: set[str] | None = set()  # since the start, for as long as earlier pins can come back
         self._saving = threading.Lock()
@@ -119,6 +120,9 @@ class PinRecorder:
 
     def changed(self, name: str) -> None:
         self._changed.add(name)
+
+    def ended(self, name: str) -> None:
+        self._ended.add(name)
 
     def released(self, name: str) -> None:
         self._released.add(name)
@@ -137,26 +141,29 @@ class PinRecorder:
         return released
 
     def save(self) -> None:
-        """A pin that cannot be saved does not survive. It raises an error only if a pin that has ended may come back."""
+        """A pin that cannot be saved survives as it was last saved. It raises an error only if a pin that has ended may come back."""
         with self._saving:
             with self.pins.lock:
-                names, self._changed = self._changed, set()
+                names, ended, self._changed, self._ended = self._changed, self._ended, set(), set()
             try:
                 for name in names:
-                    self._save(name)
+                    self._save(name, name in ended)
                 if names:
                     _durable.sync(self._disk.path)
             except OSError:
                 with self.pins.lock:
                     self._changed |= names
+                    self._ended |= ended
                 raise
 
-    def _save(self, name: str) -> None:
+    def _save(self, name: str, has_ended: bool) -> None:
         if pin := self.pins.get(name):
-            saved = _saved_pins.SavedPin(pin.command_id, pin.length, None if pin.ttl is None else time.time() + pin.ttl,
+            saved = _saved_pins.SavedPin(pin.command_id, pin.length, pin.created, None if pin.ttl is None else time.time() + pin.ttl,
                                          [(length, key.chunk_hash) for length, key in pin.chunks])
             try:
                 return _disk.with_room(self._disk, RECORD_BYTES, partial(_saved_pins.write, self._disk.path, name, saved))
             except OSError as error:
-                _logger.warning("kvctrl-lmcache: a pin will end with this engine, because it was not saved: %s", error)
+                _logger.warning("kvctrl-lmcache: a pin may not survive a restart, because it was not saved: %s", error)
+                if not has_ended:
+                    return
         _saved_pins.remove(self._disk.path, name)

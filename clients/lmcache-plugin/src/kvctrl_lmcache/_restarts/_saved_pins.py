@@ -15,7 +15,8 @@ SUFFIX = ".pin"
 class SavedPin(NamedTuple):
     command_id: str
     length: int  # of its whole prompt
-    expires: float | None  # a date, which means the same after a reboot
+    created: float
+    expires: float | None  # Both are dates, which mean the same after a reboot.
     chunks: list[tuple[int, int]]  # the length of the prefix that each completes, and its hash
 
 
@@ -36,8 +37,8 @@ def read(directory: str, name: str) -> SavedPin | None:
     """Returns None for a pin that has ended, or whose file is damaged."""
     try:
         with open(os.path.join(directory, name + SUFFIX), "rb") as file:
-            command_id, length, expires, chunks = json.load(file)
-        pin = SavedPin(str(command_id), int(length), expires, [(int(end), int(chunk)) for end, chunk in chunks])
+            command_id, length, created, expires, chunks = json.load(file)
+        pin = SavedPin(str(command_id), int(length), float(created), expires, [(int(end), int(chunk)) for end, chunk in chunks])
         return pin if expires is None or expires > time.time() else None
     except (OSError, ValueError, TypeError):
         return None
