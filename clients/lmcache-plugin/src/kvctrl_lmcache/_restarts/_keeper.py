@@ -49,10 +49,11 @@ class Keeper:
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kvctrl-keeper", daemon=True)
         self._has_warned = False
+        self._lacks_record = False  # A write has failed, and the directory has no identity.
 
     @property
     def is_persistent(self) -> bool:
-        return self._chunks is not None
+        return self._chunks is not None and not self._lacks_record
 
     def start(self) -> None:
         self._thread.start()
@@ -111,7 +112,7 @@ class Keeper:
     def _tidy(self) -> float:
         """The record is missing at first, and after someone has emptied local_disk."""
         if chunks := self._chunks:
-            if _owners.read(self._disk.path) != self.owner:
+            if self._lacks_record or self._read_record() != self.owner:
                 self._publish()
             chunks.compact()
         return TIDY_SECONDS
@@ -121,7 +122,19 @@ class Keeper:
             self.owner = dataclasses.replace(self.owner, **changes)  # type: ignore[arg-type]
             self._due["tidy"] = 0  # It tries again after an error.
             if self._chunks:
-                _disk.with_room(self._disk, RECORD_BYTES, partial(_owners.write, self._disk.path, self.owner))
+                try:
+                    _disk.with_room(self._disk, RECORD_BYTES, partial(_owners.write, self._disk.path, self.owner))
+                except OSError:
+                    self._lacks_record = not self._read_record().identity
+                    raise
+                self._lacks_record = False
+
+    def _read_record(self) -> _owners.Owner:
+        """A successor has no more use for a record that cannot be read than for one that is missing."""
+        try:
+            return _owners.read(self._disk.path)
+        except OSError:
+            return _owners.Owner()
 
     def _continue_recovery(self) -> float:
         pause = None
