@@ -5,11 +5,13 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/lmcache"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/sim/simworker"
@@ -62,6 +64,28 @@ var actionArguments = map[string][]string{
 	},
 	"actions/tenant.js quotaActions": {`{cache_salt: "a", usage_gb: 1, quota_exists: true, quota_limit_gb: 2}`},
 	"actions/tenant.js pinActions":   {`{pin_id: "a", cache_salt: "", chunks: 1}`},
+}
+
+// TestPage_AdviceSuitsTheUI checks that no error tells the user to set an event ID.
+func TestPage_AdviceSuitsTheUI(t *testing.T) {
+	t.Parallel()
+	b := browser.Start(t)
+	r := StartCluster(t, 1, ClusterOptions{}).Leader()
+	engine(t, r, simworker.Options{Instance: "a"})
+	proxy := startProxy(t, r, "")
+	p := b.Open(proxy.URL+"/#/engines/a", 1440, 900)
+	eventID := regexp.MustCompile(`event.id`)
+	for code, class := range rest.Kinds {
+		if !eventID.MatchString(class.Advice) {
+			continue
+		}
+		proxy.override("/health", func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("X-Kvctrl-Node", "n1")
+			respond(class.Status, fmt.Sprintf(`{"code": %q, "detail": %q}`, code, "it broke: "+class.Advice))(w, r)
+		})
+		p.Click("button", "Check health")
+		confirmAction(p, `^it broke\. (?!.*event.id).*(retry|again)`)
+	}
 }
 
 // TestPage_RepeatedInput confirms every action with a double click, and with a repeated Enter. The action must run
@@ -200,7 +224,7 @@ func TestPage_EngineOutcomes(t *testing.T) {
 	chooseAction(p, "aCPU", "Pin")
 	confirmAction(p, "Pinned 256 tokens")
 	chooseAction(p, "aCPU", "Move to another engine")
-	confirmAction(p, "^Moved 256 tokens(?=.*pin.* has ended)(?=.*still holds chunks of the prompt in LocalDiskBackend)")
+	confirmAction(p, "^Moved 256 tokens(?=.*pin.* has ended)(?=.*still holds chunks of the prompt in the disk cache)")
 
 	// The files of an earlier run are not in the index.
 	visit(p, "engines/b")

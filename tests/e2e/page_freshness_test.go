@@ -44,7 +44,7 @@ func TestPage_LookupStaysFresh(t *testing.T) {
 	awaitText(p, ".view:not(.stale)", "Cache miss")
 
 	proxy.override("/diagnose", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
-	p.Await(`/is not responding. The data below is from/.test(text(".banner")) && $(".view.stale")`)
+	p.Await(`/is not responding.* may be as old as/.test(text(".banner")) && $(".view.stale")`)
 	p.Click("button", "Look up")
 	p.Await(`/Lookup failed. \S+ is not responding/.test(text(".banner"))`)
 	proxy.override("/diagnose", nil)

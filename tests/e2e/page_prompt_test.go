@@ -76,7 +76,7 @@ func TestPage_ActsOnTheShownPrompt(t *testing.T) {
 	wantHolds(t, a, simworker.LocalCPU, prompt(6000), prompt(7000))
 }
 
-// TestPage_CommandsWithoutEffect checks that a command is not shown as both failed and done.
+// TestPage_CommandsWithoutEffect checks that a command has the status that the API gives it, and never two.
 func TestPage_CommandsWithoutEffect(t *testing.T) {
 	t.Parallel()
 	b := browser.Start(t)
@@ -84,19 +84,23 @@ func TestPage_CommandsWithoutEffect(t *testing.T) {
 	c.awaitLevel(registry.NewestLevel)
 	r := c.Leader()
 	engine(t, r, simworker.Options{Instance: "a", Plugin: pluginwire.Current}).Store(prompt(0))
-	const didNothing = "^(?!.*(failed|done)).*did nothing.*a, worker 0: did nothing"
+	const failed = "^failed(?!.*(done|Backend)).*a, worker 0: did nothing"
 
 	p := b.Open(r.URL("/#/engines/a"), 1440, 900)
+	p.Click("button", "Unpin all")
+	confirmAction(p, "^(?!.*(failed|done)).*did nothing.*a, worker 0: did nothing")
 	p.Click("button", "Clear disk")
-	confirmAction(p, didNothing)
+	confirmAction(p, failed)
 	visit(p, "lookup")
 	lookUpInPage(p, "0..255")
 	chooseAction(p, "aCPU", "Pin")
 	confirmAction(p, "Pinned 256 tokens")
 	chooseAction(p, "aCPU", "Clear")
-	confirmAction(p, didNothing+".*pinned or in use")
+	confirmAction(p, failed+".*pinned or in use")
 
-	for status, kinds := range map[string]string{"done": "pin", "did_nothing": "clear (prompt),clear", "failed": ""} {
+	for status, kinds := range map[string]string{
+		"done": "pin", "did_nothing": "unpin (all)", "failed": "clear (prompt),clear",
+	} {
 		navigate(p, "operations?status="+status)
 		p.Await(`$(".view:not(.stale)") && texts("tbody td:first-child").join() === ` + browser.Quote(kinds))
 	}

@@ -34,6 +34,8 @@ func TestPage_States(t *testing.T) {
 		awaitText(p, ".view", want)
 	}
 
+	checkPinOrder(p, proxy)
+
 	visit(p, "lookup")
 	proxy.override("/directory/diagnose", func(http.ResponseWriter, *http.Request) {
 		proxy.override("/directory/diagnose", nil)
@@ -58,7 +60,8 @@ func TestPage_States(t *testing.T) {
 	checkUnknownValuesAndRowOrder(p, proxy)
 
 	proxy.override("/fleet/servers", respond(503, `{"detail": "no leader"}`))
-	p.Await(`/no leader.*The data below is from/.test(text(".banner")) && $(".stale tbody tr")`)
+	p.Await(`/no leader.*status is current, but other data may be as old as/.test(text(".banner")) &&
+		$(".stale tbody tr")`)
 	checkAccessibility(t, p)
 	proxy.override("/fleet/servers", nil)
 	p.Await(`!$(".banner") && $(".view:not(.stale)")`)
@@ -272,4 +275,21 @@ func TestPage_Tokens(t *testing.T) {
 	p.Await(`!("reloaded" in window) && $("tbody tr")`) // The tab remembers the token.
 	p.Click("button", "Sign out")
 	p.Await(`$("[type=password]")`)
+}
+
+// checkPinOrder checks that the pins of MP servers appear oldest first, and that an unknown time is not shown as 1970.
+func checkPinOrder(p *browser.Page, proxy *proxy) {
+	proxy.override("/cache/pin-objects", respond(200, `{"total": 3, "pins": [
+		{"pin_id": "c", "kind": "named", "model_name": "m", "cache_salt": "", "chunks": 1},
+		{"pin_id": "b", "kind": "named", "model_name": "m", "cache_salt": "", "chunks": 1, "created_at": 1782000000},
+		{"pin_id": "a", "kind": "named", "model_name": "m", "cache_salt": "", "chunks": 1, "created_at": 1782000001}
+	]}`))
+	defer proxy.override("/cache/pin-objects", nil)
+	visit(p, "pins")
+	awaitRow(p, "^c named .* 1 – never")
+	awaitRow(p, `^b named .* Jun 2026, \d\d:\d\d:00 never`)
+	p.Expect(`texts("tbody td:first-child").join()`, "c,b,a")
+
+	chooseAction(p, "bnamed", "Release")
+	confirmAction(p, "^Nothing was unpinned")
 }

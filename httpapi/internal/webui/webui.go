@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/telemetry/skipreason"
 )
@@ -59,7 +60,12 @@ func New(fleet, planeScript, version string) Document {
 
 // modules returns the source of each ES module, by path.
 func modules() map[string]string {
+	advice := map[string]string{}
+	for _, code := range []rest.Code{rest.CodeUnknownOutcome, rest.CodeTimeout, rest.CodeInterrupted, rest.CodeUnsent} {
+		advice[string(code)] = rest.Kinds[code].Advice
+	}
 	sources := map[string]string{
+		"generated/advice.js":       "export const adviceForPrograms = " + literal(advice) + ";",
 		"main.js":                   read("main.js"),
 		"preact":                    read("third_party/preact/preact.mjs"),
 		"preact/hooks":              read("third_party/preact/hooks.mjs"),

@@ -1,6 +1,8 @@
 // The actions on an in-process engine, and on a prompt that it holds.
 
-import {chunksByLocation, cpuLocation, diskLocation, hasPlugin, separatesScopes, tierName} from "../lib/engines.js";
+import {
+  cacheName, chunksByLocation, cpuLocation, diskLocation, hasPlugin, separatesScopes, tierName,
+} from "../lib/engines.js";
 import {list, plural, sentence} from "../lib/format.js";
 import {compareText} from "../lib/rows.js";
 
@@ -42,7 +44,7 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
   const clear = {
     name: "Clear CPU cache", confirm: "Clear", danger: true,
     describe: () => (hasPlugin({workers}) ? "" : wrongAnswers("a clear", id, "kvctrl refuses the clear"))
-      + `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU memory of ${id} `
+      + `Deletes ${plural(chunks.get(cpuLocation), "chunk")} from the CPU cache of ${id} `
       + `(${plural(workers.length, "worker")}), except chunks that are `
       + (hasPlugin({workers}) ? "pinned or in use. " : "pinned, in use or moved. ")
       + "Prompts that need the deleted chunks are recomputed or read from another tier.",
@@ -85,8 +87,8 @@ export function engineActions({instance_id: id, key_count: keys, workers}) {
 // pinActions takes the ID of an engine, and one of its pins from GET /pins.
 export const pinActions = (id, {pin_id: pinId, location, num_tokens: tokens}) => [{
   name: "Unpin", confirm: "Unpin", unavailable: !pinId,
-  describe: () => pinId ? `Releases this pin of ${plural(tokens, "token")} in ${location}. Its chunks stay cached `
-    + "until they are evicted, and other prompts keep their pins."
+  describe: () => pinId ? `Releases this pin of ${plural(tokens, "token")} in ${cacheName(location)}. `
+    + "Its chunks stay cached until they are evicted, and other prompts keep their pins."
     : "This needs version 0.17 of the plugin kvctrl-lmcache. Look up the prompt to release its pin.",
   request: () => ({path: "/unpin", body: {instance_id: id, location, pin_id: pinId}}),
   ...tokenResult("Unpinned"),
@@ -111,7 +113,7 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     fields: [{name: "to", label: "Destination", options: targets}],
     describe: ({to}) =>
       (keepsSource || !isUnmodified(source) ? "" : wrongAnswers("a move", source, "kvctrl only copies"))
-      + `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${to}. ${source} `
+      + `Copies this prompt's chunks from ${cacheName(location)} of ${source} to the CPU cache of ${to}. ${source} `
       + (keepsSource ? "keeps its copy." : "then deletes that copy and ends its pin. A shared prefix is deleted too, "
         + "unless another pin covers it.")
       + memoryCost([source, to].filter(isUnmodified)),
@@ -133,7 +135,7 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
     .filter(other => other !== location && chunksByLocation(byId.get(source)?.workers ?? []).has(other))];
   const locationFields = (...extra) => locations.length < 2 ? []
     : [{name: "at", label: "Location", options: [...extra, ...locations.map(at => [at, tierName(at)])]}];
-  const chunksIn = at => `this prompt's chunks in ${at} on ${source}`;
+  const chunksIn = (...at) => `this prompt's chunks in ${list(at.map(cacheName))} of ${source}`;
   const command = (verb, at, options) =>
     ({path: "/" + verb.toLowerCase(), body: {instance_id: source, location: at, ...prompt, ...options}});
   // describe receives the phrase for the chunks in the selected location.
@@ -150,13 +152,13 @@ export function enginePromptActions(tokens, {instance_id: source, location}, eng
   };
   const expiringPin = {
     ...inPlace("Pin", "Pinned", chunks => `Protects ${chunks} from eviction until the pin expires or is released. `
-      + "Pins take at most half of the cache."),
+      + "A longer pin of this prompt keeps its expiry. Pins take at most half of the cache."),
     fields: [...locationFields(), {name: "ttl", label: "TTL", options: ttls}],
     request: ({at = location, ttl}) => command("Pin", at, {ttl_seconds: Number(ttl)}),
   };
   const unpin = {
     name: "Unpin", confirm: "Unpin", fields: locationFields([everywhere, list(locations.map(tierName))]),
-    describe: ({at = location}) => `Releases the pin of ${chunksIn(at === everywhere ? list(locations) : at)}.`,
+    describe: ({at = location}) => `Releases the pin of ${chunksIn(...at === everywhere ? locations : [at])}.`,
     request: ({at = location} = {}) => at !== everywhere ? command("Unpin", at)
       : locations.map(each => ({...command("Unpin", each), label: sentence(tierName(each))})),
     ...tokenResult("Unpinned"),

@@ -32,8 +32,10 @@ export function serverPromptActions(tokenIds, holder, serverIds) {
   const unpin = {
     name: "Unpin", confirm: "Unpin",
     describe: () => `Releases one pin on ${chunks}. Chunks without a pin can be evicted from L2.`,
-    request: () => ({path: "/cache/pins", method: "DELETE", body: prompt}),
-    result: body => `Unpinned ${plural(body.affected, "key")}.`,
+    request: () => ({path: "/cache/pins?must_be_pinned=true", method: "DELETE", body: prompt}),
+    nothingDone: {not_pinned: "Nothing was unpinned, because this prompt has no pin."},
+    // The response counts all keys of the prompt, even if only its beginning was pinned.
+    result: () => "Released one pin.",
   };
   if (!id) return [pin, unpin]; // The holder is a shared pool.
 

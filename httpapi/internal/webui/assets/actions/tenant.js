@@ -31,5 +31,6 @@ export const pinActions = ({pin_id: id, cache_salt, chunks}) => [{
   request: () => ({
     path: `/cache/pins/${encodeURIComponent(id)}?${new URLSearchParams({cache_salt})}`, method: "DELETE",
   }),
+  nothingDone: {not_pinned: "Nothing was unpinned, because this pin has already expired or been released."},
   result: body => `Unpinned ${plural(body.affected, "key")}.`,
 }];

@@ -15,6 +15,8 @@ import {Sidebar} from "./sidebar.js";
 import {SignIn} from "./sign-in.js";
 import {banner, link} from "./widgets.js";
 
+const sameAgeMs = 10_000; // more than the pause between two refreshes
+
 function healthPrefix({status, connectionError}) {
   if (connectionError) return "✗ Disconnected";
   const urgent = status?.problems.filter(isUrgent).length;
@@ -32,11 +34,19 @@ function connection({status, connectionError}, loaded) {
     joined([`Replica ${replicaName(status, status.node_id)}`, switched, `updated ${clock(dataTime(loaded))}`]));
 }
 
+// describeAge dates the data of a stale view. The status is requested on its own, so it can be newer than the rest.
+function describeAge({connectionError, updatedAt}, loaded) {
+  const oldest = dataTime(loaded), newest = Math.max(updatedAt, loaded.updatedAt ?? 0);
+  if (!connectionError) return ` The cluster's status is current, but other data may be as old as ${clock(oldest)}.`;
+  return newest - oldest < sameAgeMs ? ` The data below is from ${clock(oldest)}.`
+    : ` The data below is from between ${clock(oldest)} and ${clock(newest)}.`;
+}
+
 // failure explains why the view is stale or missing, or returns null if it is up to date.
 function failure({status, connectionError, needsLogin}, loaded, hasContent) {
   const {error} = loaded;
   if (!connectionError && !error) return null;
-  const age = hasContent && ` The data below is from ${clock(dataTime(loaded))}.`;
+  const age = hasContent && describeAge(state, loaded);
   if (needsLogin) {
     return banner("bad", "Your session has expired.", connectionError, age, " ",
       el("button", {type: "button", onClick: () => location.reload()}, "Reload"));

@@ -8,7 +8,8 @@
 //   request(values)   returns the request to send, {path, method, body}, or a list of requests, each with a label
 //   result(body)      returns the message for a successful response
 //   didNothing(body)  optional; reports whether a successful response means that nothing has changed
-//   hasFailed(body)   optional; reports whether it describes a failure
+//   nothingDone       optional; the messages for the error codes that mean the same
+//   hasFailed(body)   optional; reports whether a successful response describes a failure
 
 import {useLayoutEffect, useRef, useState} from "preact/hooks";
 import {el} from "../lib/dom.js";

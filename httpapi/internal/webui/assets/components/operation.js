@@ -2,9 +2,9 @@
 
 import {skipReasons} from "../generated/skip-reasons.js";
 import {el, joined} from "../lib/dom.js";
-import {tierName} from "../lib/engines.js";
+import {tierName, withTierNames} from "../lib/engines.js";
 import {bytes, duration, isKnown, list, number, percent, plural, words} from "../lib/format.js";
-import {amount, errorOf, isCopyJob, reportOf, statusOf, toneOf, unitOf} from "../lib/operations.js";
+import {amount, errorOf, hasDoneNothing, isCopyJob, reportOf, statusOf, toneOf, unitOf} from "../lib/operations.js";
 import {now} from "../lib/store.js";
 import {badge, dim, link, meter, note, tenantName} from "./widgets.js";
 
@@ -89,9 +89,9 @@ function errorText(operation) {
 function workerResults(operation, shownError) {
   const groups = new Map();
   for (const w of operation.workers) {
-    const status = w.status === "done" && statusOf(operation) === "did_nothing" ? "did_nothing" : w.status;
+    const status = hasDoneNothing(operation) ? "did_nothing" : w.status;
     const result = words(status) + (w.num_tokens ? ", " + amount(w.num_tokens, operation) : "")
-      + (w.error && !shownError.includes(w.error) ? ": " + w.error : "");
+      + (w.error && !shownError.includes(w.error) ? ": " + withTierNames(w.error) : "");
     const key = w.instance_id + "\n" + result;
     if (!groups.has(key)) groups.set(key, {instance: w.instance_id, result, tone: toneOf(status), ids: []});
     groups.get(key).ids.push(w.worker_id);
@@ -102,7 +102,8 @@ function workerResults(operation, shownError) {
     el("div", dim(label(group) + ": "), el("span", {class: group.tone === "bad" && "text-bad"}, group.result)));
 }
 
-export const warningLines = warnings => warnings.map(warning => el("div.text-warn", `Warning: ${warning}`));
+export const warningLines = warnings =>
+  warnings.map(warning => el("div.text-warn", `Warning: ${withTierNames(warning)}`));
 
 const allWarnings = ({warnings}) => warningLines(warnings);
 const warningCount = ({warnings, event_id: id}) => note(link(plural(warnings.length, "warning"), "operations", id));
@@ -116,7 +117,7 @@ export function operationResults(operation, showWarnings = allWarnings) {
   return [
     operation.workers.length ? workerResults(operation, error)
       : operation.num_tokens > 0 && el("div", amount(operation.num_tokens, operation)),
-    error && el("div", error),
+    error && el("div", withTierNames(error)),
     operation.confirmed === "unconfirmed" && el("div.text-bad", "not confirmed by the destination"),
     operation.warnings?.length > 0 && showWarnings(operation),
     skipped > 0 && note(`${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`),

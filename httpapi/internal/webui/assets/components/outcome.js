@@ -1,6 +1,7 @@
 // Shows the outcome of an action, in its dialog or after the dialog has closed.
 
 import {el} from "../lib/dom.js";
+import {withTierNames} from "../lib/engines.js";
 import {errorOf, statusOf, toneOf} from "../lib/operations.js";
 import {dismiss} from "../lib/runs.js";
 import {operationBadge, operationResults, warningLines} from "./operation.js";
@@ -16,7 +17,7 @@ function stepOutcome({label, outcome, message, warnings, operation}) {
   const tone = outcome === "failed" || hasFailed ? "bad"
     : outcome === "did_nothing" || allWarnings.length ? "warn" : "good";
   return [
-    isSuperseded ? label && el("p", label) : el("p.text-" + tone, prefix + message),
+    isSuperseded ? label && el("p", label) : el("p.text-" + tone, prefix + withTierNames(message)),
     operation ? [operationBadge(operation), operationResults({...operation, warnings: allWarnings})]
       : warningLines(allWarnings),
   ];

@@ -1,7 +1,7 @@
 // Small building blocks of the views.
 
 import {el} from "../lib/dom.js";
-import {bytes, bytesOf, dateTime, duration, isKnown, unknown} from "../lib/format.js";
+import {bytes, bytesOf, dateTime, dayAndClock, duration, isKnown, unknown} from "../lib/format.js";
 import {href} from "../lib/route.js";
 import {now} from "../lib/store.js";
 
@@ -34,6 +34,10 @@ export function relativeTime(seconds, {future = false} = {}) {
   const text = future ? "in " + duration(seconds - now()) : duration(now() - seconds) + " ago";
   return el("span.nowrap", {title: dateTime(seconds * 1000)}, text);
 }
+
+// exactTime shows a Unix time to the second, for rows that nothing else tells apart.
+export const exactTime = seconds =>
+  seconds ? el("span.nowrap", {title: dateTime(seconds * 1000)}, dayAndClock(seconds * 1000)) : dim(unknown);
 
 export const tenantName = salt => salt || dim("(no cache salt)");
 

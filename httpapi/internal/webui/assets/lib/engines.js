@@ -8,6 +8,14 @@ export const diskLocation = "LocalDiskBackend";
 const tierNames = {LocalCPUBackend: "CPU", LocalDiskBackend: "disk", RemoteBackend: "remote", P2PBackend: "P2P"};
 export const tierName = location => Object.hasOwn(tierNames, location) ? tierNames[location] : location;
 
+// cacheName names a location in a sentence, as in "from the CPU cache".
+export const cacheName = location =>
+  [cpuLocation, diskLocation].includes(location) ? `the ${tierName(location)} cache` : tierName(location);
+
+// withTierNames replaces LMCache's names for the locations in a message from the API.
+export const withTierNames = message => message.replace(/"(Local(?:CPU|Disk)Backend)"|\bLocal(?:CPU|Disk)Backend\b/g,
+  (name, quoted) => quoted ? `"${tierName(quoted)}"` : cacheName(name));
+
 // tierPhrase follows a number of chunks, as in "53 in memory".
 const tierPhrases = {LocalCPUBackend: "in memory", LocalDiskBackend: "on disk"};
 export const tierPhrase = location =>

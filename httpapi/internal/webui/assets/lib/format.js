@@ -46,6 +46,7 @@ export const duration = ifKnown(seconds => {
 });
 
 export const clock = new Intl.DateTimeFormat("en-GB", {timeStyle: "medium"}).format;
+export const dayAndClock = new Intl.DateTimeFormat("en-GB", {dateStyle: "medium", timeStyle: "medium"}).format;
 export const dateTime = new Intl.DateTimeFormat("en-GB", {dateStyle: "medium", timeStyle: "long"}).format;
 
 export const hostPort = (host, port) => `${host.includes(":") && !host.startsWith("[") ? `[${host}]` : host}:${port}`;

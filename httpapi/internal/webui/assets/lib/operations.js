@@ -31,19 +31,22 @@ export function errorOf(operation) {
   return operation.error || (report ? report.error ?? "" : operation.detail);
 }
 
+const isCommand = operation => unitOf(operation) === "token" || operation.kind === "delete";
+const isIdle = part => part.status === "done" && part.num_tokens === 0;
+
 // statusOf returns the status of an operation. A drain or warm-up is either done or failed, as in the CLI's exit code.
 // The records that releases up to 0.3.0 have stored say "partial" for both if only a part was copied.
-// A successful purge is either verified or unverified. A command that has affected nothing is neither done nor failed.
+// A successful purge is either verified or unverified. A successful command may have done nothing.
 export function statusOf(operation) {
   if (isCopyJob(operation) && operation.status === "partial") return errorOf(operation) ? "failed" : "done";
   const purge = operation.kind === "purge" && operation.status === "done" && (operation.purge ?? reportOf(operation));
   if (purge) return purge.verified ? "verified" : "unverified";
-  const isCommand = unitOf(operation) === "token" || operation.kind === "delete";
-  const isIdle = part => part.status === "done" && part.num_tokens === 0;
-  // The API reports a failure if all workers have ignored a command for chunks that the index lists.
-  const wasIgnored = operation.status === "failed" && operation.workers.length > 0 && operation.workers.every(isIdle);
-  return isCommand && (isIdle(operation) || wasIgnored) ? "did_nothing" : operation.status;
+  return isCommand(operation) && isIdle(operation) ? "did_nothing" : operation.status;
 }
+
+// hasDoneNothing reports whether all workers have executed a command without any effect. If the index lists chunks for
+// it, its status is failed.
+export const hasDoneNothing = operation => isCommand(operation) && operation.workers.every(isIdle);
 
 const tones = {
   done: "good", verified: "good", unverified: "warn", did_nothing: "warn", pending: "busy", running: "busy",

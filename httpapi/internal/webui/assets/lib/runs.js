@@ -8,6 +8,7 @@
 //   warnings   those of the response
 //   operation  the latest state of the operation that the request has started, if any
 
+import {adviceForPrograms} from "../generated/advice.js";
 import {ApiError, get, ProxyError, request, sleep} from "./api.js";
 import {getOperation} from "./operations.js";
 import {invalidate, state, update} from "./store.js";
@@ -52,7 +53,9 @@ async function runStep(run, step, {path, method = "POST", body}) {
     report(describeResponse(run.action, response.body));
   } catch (error) {
     response = error;
-    report({outcome: "failed", message: describeFailure(error), warnings: error.body?.warnings});
+    const nothingDone = run.action.nothingDone?.[error.body?.code];
+    report(nothingDone ? {outcome: "did_nothing", message: nothingDone}
+      : {outcome: "failed", message: describeFailure(error), warnings: error.body?.warnings});
   }
   try {
     await followOperation(run, response, operation => report({operation}));
@@ -67,10 +70,20 @@ const describeResponse = (action, body) => ({
   message: action.result(body), warnings: body.warnings,
 });
 
+const mayHaveRun = "The action may still have run: check Operations before you retry.";
+
+// The API's advice for these error codes is about event IDs, which a user of the UI cannot set.
+const adviceForUsers = {
+  unknown_outcome: mayHaveRun, timeout: mayHaveRun, interrupted: "Check its effect before you retry.",
+  unsent: "Try again.",
+};
+
 function describeFailure(error) {
   const isRefusal = error instanceof ProxyError || error instanceof ApiError && error.isFromReplica;
-  return isRefusal ? error.message
-    : `${error.message}. The action may still have run: check Operations before you retry.`;
+  if (!isRefusal) return `${error.message}. ${mayHaveRun}`;
+  const code = error.body?.code, ending = ": " + adviceForPrograms[code];
+  return adviceForUsers[code] && error.message.endsWith(ending)
+    ? `${error.message.slice(0, -ending.length)}. ${adviceForUsers[code]}` : error.message;
 }
 
 // followOperation waits until the replica has applied a write. If the write started an operation, it passes each of

@@ -8,7 +8,7 @@ import {Table} from "../components/table.js";
 import {badge, banner, card, emptyState, link, meter, note} from "../components/widgets.js";
 import {get, query} from "../lib/api.js";
 import {el, joined} from "../lib/dom.js";
-import {tierName} from "../lib/engines.js";
+import {tierName, withTierNames} from "../lib/engines.js";
 import {clock, number, plural, tagList} from "../lib/format.js";
 import {abbreviateIds, abbreviateText, parseTokenIds, tokenize} from "../lib/prompt.js";
 import {setParams} from "../lib/route.js";
@@ -73,7 +73,8 @@ const results = ({prompt, prompt: {ids: {length}}, holders, reasons, time}) => [
     empty: emptyState("Cache miss", "No prefix of this prompt is cached."),
   }),
   reasons.length > 0 && card("Diagnosis", el("span.dim", clock(time)), el("ul.problems", reasons.map(reason =>
-    el("li.notice", el("p.problem-detail", reason.detail), el("p.problem-advice", reason.advice))))),
+    el("li.notice", el("p.problem-detail", withTierNames(reason.detail)),
+      el("p.problem-advice", withTierNames(reason.advice ?? "")))))),
 ];
 
 // The form and its result outlive the view, so that the back button returns to them. A prompt is not put in the URL,
