@@ -49,7 +49,8 @@ func TestPins_NeverShortenEachOther(t *testing.T) {
 			{prompt: "a"}, {prompt: "a", id: "x"}, {prompt: "a", eventID: "x"},
 			{prompt: "ab", id: "x", replace: true},
 		} {
-			kinds = append(kinds, kind{request: request.withTTL(ttl)}, kind{request: request.withTTL(ttl), anyWorld: true})
+			kinds = append(kinds, kind{request: request.withTTL(ttl)},
+				kind{request: request.withTTL(ttl), anyWorld: true})
 		}
 	}
 	withCluster(t, replicas{}, 1, func(t *testing.T, c *replicas) {
