@@ -162,9 +162,10 @@ type Counters struct {
 	PeerTLSError               string             // why the changed TLS files cannot be loaded, or ""
 	PeerCertificateEnd         time.Time          // when the certificate in use or a CA expires; zero without TLS
 	PeerCertificateWarning     certexpiry.Warning
-	PeerConnectionsRejected    uint64 // accepted on the peer port and closed before they were used
-	PeerDialsRejected          uint64 // dials of this replica that other replicas refused
-	PeerRequests, PeerBusy     uint64 // requests from other replicas; connections rejected at the limit
+	PeerConnectionsRejected    uint64      // accepted on the peer port and closed before they were used
+	PeerDialsRejected          uint64      // dials of this replica that other replicas refused
+	Elections                  []time.Time // the latest that this process has seen, oldest first
+	PeerRequests, PeerBusy     uint64      // requests from other replicas; connections rejected at the limit
 }
 
 // Forwarded counts the attempts of Submit to propose at another replica.
@@ -230,6 +231,7 @@ func (n *Node) Counters() Counters {
 		PeerCertificateWarning:  expiry.Warning,
 		PeerConnectionsRejected: n.port.Rejected.Load(),
 		PeerDialsRejected:       n.port.DialsRejected.Load(),
+		Elections:               n.view.elections.list(),
 		PeerRequests:            n.port.Requests.Load(), PeerBusy: n.port.Full.Load(),
 	}
 }

@@ -23,10 +23,11 @@ type viewState struct {
 
 // view publishes viewState and wakes goroutines that wait for a change. Any goroutine.
 type view struct {
-	mu      sync.Mutex
-	state   viewState
-	changed chan struct{} // closed at the next change
-	span    leaderSpan
+	mu        sync.Mutex
+	state     viewState
+	changed   chan struct{} // closed at the next change
+	span      leaderSpan
+	elections electionLog
 }
 
 // leaderSpan is the period from when a leader is known until one is known again, the same or
@@ -121,8 +122,12 @@ func (n *Node) observeInstance(instance *raftInstance) {
 	instance.RegisterObserver(o)
 	defer instance.DeregisterObserver(o)
 	for {
-		if addr, id := instance.LeaderWithID(); id != "" || !n.forwardsAfterRemoval() {
+		addr, id := instance.LeaderWithID()
+		if id != "" || !n.forwardsAfterRemoval() {
 			n.view.update(func(s *viewState) { s.leader = peer.Target{ID: string(id), Addr: string(addr)} })
+		}
+		if id != "" {
+			n.view.elections.record(instance.CurrentTerm(), time.Now())
 		}
 		select {
 		case <-n.lifetime.Done():
