@@ -134,7 +134,7 @@ func hitCases(prompt []int64) []diagnosisCase {
 			name: "events_missing, keys_unknown: another engine may hold the rest",
 			setUp: func(r *rig, keys []lmcache.Key) {
 				r.registerWith("a", 0, keys[0])
-				r.register("unseen", 0)
+				r.registerWith("unseen", 0, unrelatedKey)
 				for _, uptime := range []time.Duration{0, time.Minute} {
 					r.s.opts.Reports.Receive(registry.WorkerRef{Instance: "unseen"}, pluginwire.Report{
 						UptimeMs: uptime.Milliseconds(), Events: map[string]int64{registry.CPULocation: 2},

@@ -21,7 +21,8 @@ func TestHistory(t *testing.T) {
 	}
 	const none = `{"time_ms":[],"events_per_second":[],"lookups_per_second":[],"lookup_ms":[],"commit_ms":[],` +
 		`"lookup_tokens_per_second":[],"found_tokens_per_second":[],` +
-		`"p2p_lookups_per_second":[],"p2p_hits_per_second":[],"served_hit_rate":[],` +
+		`"p2p_lookups_per_second":[],"p2p_hits_per_second":[],"prompt_hit_rate":[],"prompt_recomputed_share":[],` +
+		`"served_hit_rate":[],` +
 		`"served_l1_hit_rate":[],"served_vllm_hit_rate":[],"recomputed_share":[],` +
 		`"l2_used_bytes":[],"l2_limit_bytes":[],"l2_unlimited_bytes":[],"l2_fullest_ratio":[]}`
 	r := newRig(t)

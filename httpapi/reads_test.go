@@ -370,10 +370,7 @@ func TestAdmin_Status(t *testing.T) {
 		`"advice":"run three replicas to tolerate the loss of one: docs/operating.md",`+
 		`"urgent":false},{"code":"plugin_missing","detail":"engine a: the engine plugin is not active, so vLLM can `+
 		`give wrong answers","advice":"install kvctrl-lmcache in vLLM's environment on every node of the engine, and `+
-		`restart it. If VLLM_PLUGINS is set, it must include kvctrl_lmcache","urgent":false}],`+
-		`"engine_hit_rate":{"served":null,"vllm":null,"lmcache":null,"peer":null,"evicted":null,"cleared":null,`+
-		`"eviction_age_seconds":null,"total_tokens":{"vllm":0,"lmcache":0,"peer":0,"computed":0,"evicted":0,`+
-		`"cleared":0},"window_seconds":300,"measured_engines":0,"unknown_engines":1}}`)
+		`restart it. If VLLM_PLUGINS is set, it must include kvctrl_lmcache","urgent":false}]}`)
 }
 
 func TestAdmin_Snapshot(t *testing.T) {

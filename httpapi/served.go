@@ -3,7 +3,6 @@ package httpapi
 import (
 	"strings"
 
-	"github.com/kvctrl/kvctrl/httpapi/internal/diagnose"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/internal/telemetry/scrape"
@@ -14,24 +13,26 @@ import (
 
 // describeHitRate adds the served hit rate to a status, and a notice if it has dropped.
 func (s *Server) describeHitRate(engines []registry.InstanceInfo, st *replica.Status, problems *replica.Problems) {
-	if len(engines) == 0 {
+	if len(engines) == 0 || !s.opts.Reports.HasTotals() {
 		return
 	}
 	st.EngineHitRate = new(s.opts.Reports.Fleet(engines))
 	if drop := s.opts.Reports.Drop(engines); drop != nil {
-		problems.AddFinding(diagnose.DescribeDrop(*drop, st.EngineHitRate.EngineFigures))
+		problems.AddFinding(replica.DescribeDrop(*drop, replica.Engines, st.EngineHitRate.EvictionAge))
 	}
 }
 
 // servedSample holds the figures for one scrape.
 type servedSample struct {
-	fleet   hitrate.EngineReport
-	engines map[string]*hitrate.EngineFigures // only those that are known
+	hasTotals bool
+	fleet     hitrate.EngineReport
+	engines   map[string]*hitrate.EngineFigures // only those that are known
 }
 
 func (s *Server) sampleServed() servedSample {
 	registered := s.opts.State.Registry().Instances()
-	sample := servedSample{fleet: s.opts.Reports.Fleet(registered), engines: map[string]*hitrate.EngineFigures{}}
+	sample := servedSample{hasTotals: s.opts.Reports.HasTotals(), fleet: s.opts.Reports.Fleet(registered),
+		engines: map[string]*hitrate.EngineFigures{}}
 	for _, e := range registered {
 		if figures := s.opts.Reports.Engine(e.Instance); figures != nil {
 			sample.engines[strings.ToValidUTF8(e.Instance, "?")] = figures
@@ -53,7 +54,7 @@ func servedMetrics() []scrape.Family[servedSample] {
 	}
 	ofFleet := func(values func(hitrate.EngineTokens, emitter)) func(servedSample, emitter) {
 		return func(s servedSample, emit emitter) {
-			if s.fleet.Measured > 0 || s.fleet.Total != (hitrate.EngineTokens{}) {
+			if s.hasTotals && (s.fleet.Measured > 0 || s.fleet.Total != hitrate.EngineTokens{}) {
 				values(s.fleet.Total, emit)
 			}
 		}
@@ -69,6 +70,14 @@ func servedMetrics() []scrape.Family[servedSample] {
 			Values: ofFleet(func(t hitrate.EngineTokens, emit emitter) {
 				emit(float64(t.Evicted), "evicted")
 				emit(float64(t.Cleared), "cleared")
+			})},
+		{Name: "kvctrl_served_recomputed_tokens_total", Kind: scrape.Counter,
+			Help: "Computed tokens that another engine held, estimated from samples. Divide by " +
+				"kvctrl_served_tokens_total for the recomputed share." + wholeFleet,
+			Values: ofFleet(func(t hitrate.EngineTokens, emit emitter) {
+				if t.Compared > 0 {
+					emit(float64(t.Recomputed))
+				}
 			})},
 		{Name: "kvctrl_served_engines", Kind: scrape.Gauge, Labels: []string{"state"},
 			Help: "Engines that report their tokens (state=measured) or do not (state=unknown). The served hit rate " +

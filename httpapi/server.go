@@ -166,7 +166,7 @@ func New(o Options) (*Server, error) {
 	base := replica.Options{REST: o.base(), Node: o.Node, State: o.State, Access: o.Access, Pace: o.Pace,
 		Planes: o.Planes, Metrics: o.Metrics, Profiler: o.Profiler}
 	s := &Server{Server: replica.New(base), opts: o, diagnosing: make(chan struct{}, maxDiagnoses)}
-	s.misses.Finder = o.Finder
+	s.misses.Finder, s.misses.Reports = o.Finder, o.Reports
 	s.registerMetrics()
 	s.Describe(replica.Engines, s.describe)
 	s.AddLeaderCheck(s.cacheProblems)

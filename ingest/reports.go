@@ -21,6 +21,19 @@ func (s *Server) takeReport(w registry.WorkerRef, text string) {
 	}
 }
 
+// takeSample passes on the sample in a batch of events, if it has one.
+func (p *puller) takeSample(instance, text string) {
+	if text == "" || p.s.opts.OnSample == nil {
+		return
+	}
+	var err error
+	if p.sample, err = pluginwire.ParseSample(p.sample[:0], text); err != nil {
+		p.s.warnAboutSender(instance, "ignored an invalid sample from the engine plugin", "error", err)
+		return
+	}
+	p.s.opts.OnSample(instance, p.sample)
+}
+
 // EventConnections returns the number of workers that are connected to the ports for cache events. It must not be
 // called during Open.
 func (s *Server) EventConnections() (n int) {

@@ -1,6 +1,7 @@
 package ingest
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
@@ -30,5 +31,23 @@ func TestServer_PassesOnReports(t *testing.T) {
 	}
 	if got := ts.server.EventConnections(); got != 1 {
 		t.Errorf("got %d connections for events, want 1", got)
+	}
+}
+
+// An invalid sample must not cost the worker its events.
+func TestServer_PassesOnSamples(t *testing.T) {
+	samples := make(chan []pluginwire.SampledChunk, 10)
+	ts := startServer(t, func(o *Options) {
+		o.OnSample = func(_ string, sample []pluginwire.SampledChunk) { samples <- slices.Clone(sample) }
+	})
+	want, pull := pluginwire.SampledChunk{Key: 7, Tokens: 256}, ts.dialPull()
+	for i, sample := range []string{"invalid", want.String()} {
+		m := admitMsg("i", "L", int64(i), lmcache.Key(i))
+		m.Sample = sample
+		pull.send(m)
+	}
+	eventually(t, "both events have arrived", func() bool { return ts.server.Stats().Admits == 2 })
+	if got := <-samples; len(got) != 1 || got[0] != want {
+		t.Errorf("got the sample %v, want %v", got, want)
 	}
 }

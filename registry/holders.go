@@ -155,6 +155,16 @@ func (r *Registry) HeldBy(k Key, instance string) bool {
 	return held
 }
 
+// VisitLiveHolders calls visit with each instance that holds a chunk on a worker that is not suspect, possibly more
+// than once. It takes no lock.
+func (r *Registry) VisitLiveHolders(k Key, visit func(instance string)) {
+	r.probe(k, r.idx.Holders(index.Key(k)), func(st *stream) {
+		if !st.worker.isSuspect() {
+			visit(st.worker.Instance)
+		}
+	})
+}
+
 // Holds reports whether one location of a worker holds a chunk.
 func (r *Registry) Holds(ref StreamRef, k Key) bool {
 	held := false

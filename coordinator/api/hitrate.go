@@ -15,6 +15,13 @@ func (s *Server) hitRateReport() *hitrate.Report {
 	return s.opts.HitRate()
 }
 
+// addHitRateDrop adds a notice if the served hit rate has dropped. report may be nil.
+func addHitRateDrop(report *hitrate.Report, problems *replica.Problems) {
+	if report != nil && report.Drop != nil {
+		problems.AddFinding(replica.DescribeDrop(*report.Drop, replica.Servers, nil))
+	}
+}
+
 // failureProblems maps each operation of an MP server to the problem of its failures, and its description.
 var failureProblems = map[hitrate.Operation]struct {
 	*problem.Type
@@ -63,7 +70,7 @@ func (s *Server) hitRateMetrics() []metricFamily {
 			func(t hitrate.Tokens) uint64 { return t.Requested }),
 		family("kvctrl_coordinator_served_hit_tokens_total",
 			"Tokens that MP servers found for their engines, by model and tier: l1, l2 (including peers) or unknown. "+
-				"Divide by kvctrl_coordinator_served_requested_tokens_total for the served hit rate.",
+				"Divide by kvctrl_coordinator_served_requested_tokens_total for the servers' own hit rate.",
 			[]string{"model", "tier"}, func(model string, t hitrate.Tokens, emit emitter) {
 				emit(float64(t.HitL1), model, "l1")
 				emit(float64(t.HitL2), model, "l2")
@@ -76,14 +83,14 @@ func (s *Server) hitRateMetrics() []metricFamily {
 			func(t hitrate.Tokens) uint64 { return t.Prompt }),
 		byModel("kvctrl_coordinator_served_prompt_hit_tokens_total",
 			"Prompt tokens that the engine's GPU cache or its MP server had, by model. "+
-				"Divide by kvctrl_coordinator_served_prompt_tokens_total for the hit rate including GPU caches.",
+				"Divide by kvctrl_coordinator_served_prompt_tokens_total for the served hit rate.",
 			func(t hitrate.Tokens) uint64 { return t.PromptHit }),
 		byModel("kvctrl_coordinator_computed_tokens_total",
 			"Tokens that engines computed and stored in MP servers, by model.",
 			func(t hitrate.Tokens) uint64 { return t.Computed }),
 		byModel("kvctrl_coordinator_recomputed_tokens_total",
 			"Computed tokens that another MP server already held, by model. "+
-				"Divide by kvctrl_coordinator_computed_tokens_total for the recomputed share.",
+				"Divide by kvctrl_coordinator_served_prompt_tokens_total for the recomputed share.",
 			func(t hitrate.Tokens) uint64 { return t.Recomputed }),
 		gaugeVec("kvctrl_coordinator_served_servers", "scrape",
 			"MP servers whose counters the leader can read (scrape=ok) or cannot read (scrape=failed). The served hit "+

@@ -50,6 +50,7 @@ func (s *Server) describePlane(status *replica.Status, problems *replica.Problem
 	s.addMissedHeartbeats(sample, problems)
 	s.addCommandTimeouts(sample.Servers, problems)
 	s.addCountedFailures(status.HitRate, problems)
+	addHitRateDrop(status.HitRate, problems)
 	s.addAgentProblems(sample.Servers, problems)
 	s.describeRouting(sample, status, problems)
 	s.addTenantsOverQuota(problems)

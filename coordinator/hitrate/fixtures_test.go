@@ -41,6 +41,7 @@ type fakeServer struct {
 	started          time.Time
 	requested, hit   uint64
 	loadedKeys       uint64
+	lookups          uint64
 	failure          error
 	renderTime       time.Duration // of each scrape
 	reportDelay      time.Duration
@@ -123,7 +124,17 @@ func (f *fixture) locked(change func()) {
 	change()
 }
 
-func (f *fixture) OtherMembers() []string { return []string{"0", "1", "2"} }
+// OtherMembers is called only by the leader.
+func (f *fixture) OtherMembers() (ids []string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for i, m := range f.meters {
+		if f.leader < 0 || m != f.meters[f.leader] {
+			ids = append(ids, fmt.Sprint(i))
+		}
+	}
+	return ids
+}
 
 func (f *fixture) CallMember(_ context.Context, id, path string, body []byte) ([]byte, error) {
 	f.mu.Lock()
@@ -166,6 +177,10 @@ func (f *fixture) scrape(ctx context.Context, server directory.Server, visit fun
 		"lmcache_mp_lookup_hit_l1_tokens_total{model_name=\"m\"} %d\n",
 		startTimeMetric, s.started.Unix(), writesMetric, loadsMetric, s.loadedKeys, s.requested, s.hit,
 	)
+	text = fmt.Appendf(text, "%s{model_name=\"m\"} %d\n"+
+		"lmcache_mp_lookup_prompt_tokens_total{model_name=\"m\"} %d\n"+
+		"lmcache_mp_lookup_request_hit_tokens_total{model_name=\"m\"} %d\n",
+		lookupsMetric, s.lookups, s.requested, s.hit)
 	return time.Now(), cmp.Or(s.failure, visitLines(text, visit))
 }
 

@@ -23,6 +23,8 @@ const (
 	// roundGrace is how long a round waits for its last scrapes. Slower ones count in a later round.
 	roundGrace         = 3 * time.Second
 	maxScrapesInFlight = 256
+	// maxLedgerWait is how long a leader without a ledger keeps asking, while most other replicas do not respond.
+	maxLedgerWait = time.Minute
 )
 
 // leadership is the state that a leader keeps between rounds, and does not pass on.
@@ -44,7 +46,12 @@ func (m *Meter) Lead(ctx context.Context, term uint64) error {
 	ctx = l.scrapes.Attach(ctx)
 	defer l.scrapes.Stop()
 
-	m.fetchFromAll(ctx) // This replica may have just restarted, or missed the last rounds.
+	// This replica may have just restarted, or missed the last rounds. Without a ledger, it would reset all totals.
+	for began := time.Now(); !m.fetchFromAll(ctx) && m.current.Load() == nil && time.Since(began) < maxLedgerWait; {
+		if !backoff.Sleep(ctx, followInterval) {
+			return nil
+		}
+	}
 	for pause := followInterval; backoff.Sleep(ctx, pause); {
 		began := time.Now()
 		responseBytes := l.runRound(ctx)
@@ -86,7 +93,7 @@ func (l *leadership) runRound(ctx context.Context) (responseBytes int) {
 	}
 	l.converter = *c
 	next.finishRound(length, registered)
-	l.publish(next, next.encode())
+	l.distribute(ctx, next)
 
 	l.watcher.retain()
 	// An overloaded server can expire and register again. That must not cut its pause short.

@@ -36,6 +36,10 @@ type ledger struct {
 	Clock     int64                       `json:"clock"` // the length of all rounds, in milliseconds
 	Samples   map[string][]figures.Sample `json:"samples,omitempty"`
 	increases map[string]serverIncrease   // of the current round
+
+	Trend   figures.Trend   `json:"trend,omitempty"`
+	Drop    *figures.Drop   `json:"drop,omitempty"`
+	traffic figures.Traffic // of the current round
 }
 
 // serverReading is the last reading of a server, which Totals includes.
@@ -44,7 +48,11 @@ type serverReading struct {
 	Started float64 `json:"started"`
 	Models  byModel `json:"models"`
 
-	DroppedEvents int64 `json:"dropped_events,omitempty"`
+	DroppedEvents int64  `json:"dropped_events,omitempty"`
+	Lookups       uint64 `json:"lookups,omitempty"`
+	// StartedAt and ReadAt are the times of the server's start and of the reading, by the ledger's clock.
+	StartedAt time.Duration `json:"started_at,omitempty"`
+	ReadAt    time.Duration `json:"read_at,omitempty"`
 }
 
 // period holds the increase of the counts during one round.
@@ -62,6 +70,7 @@ func (l *ledger) next() *ledger {
 		Recent:  append(slices.Clone(l.Recent), period{Models: byModel{}}),
 		Clock:   l.Clock,
 		Samples: l.Samples,
+		Trend:   l.Trend,
 
 		FailingStores: map[string]figures.StoreFailures{},
 	}
@@ -82,7 +91,7 @@ func (l *ledger) add(model string, tokens figures.Tokens, recent bool) {
 	}
 }
 
-// record adds what a server has counted since its last reading. The first reading of a process counts in full.
+// record adds what a server has counted since its last reading. The first reading of a young process counts in full.
 func (l *ledger) record(server string, r reading) {
 	last, known := l.Servers[server]
 	increase, sameProcess := last.increaseTo(r)
@@ -93,17 +102,24 @@ func (l *ledger) record(server string, r reading) {
 		increase = r.models
 		uptime = &r.uptime
 		recent = recent || r.uptime <= figures.Window
+		last = serverReading{StartedAt: l.now() - r.uptime}
+	}
+	l.Servers[server] = serverReading{
+		Round: l.Round, Started: r.started, Models: r.models, DroppedEvents: r.droppedEvents, Lookups: r.lookups,
+		StartedAt: last.StartedAt, ReadAt: l.now(),
 	}
 	for model, tokens := range increase {
+		if !known && !recent && r.uptime > l.now()+figures.Window {
+			// The server is older than the ledger. Its past may have been exported before, and would be a spike.
+			tokens = figures.Tokens{}
+		}
 		l.add(model, tokens, recent)
 	}
 	if recent {
 		l.noteIncrease(server, increase, uptime)
+		l.noteRequests(server, r.lookups-min(last.Lookups, r.lookups), increase)
 	} else {
 		l.noteIncrease(server, nil, new(time.Duration)) // The server's history resumes from here.
-	}
-	l.Servers[server] = serverReading{
-		Round: l.Round, Started: r.started, Models: r.models, DroppedEvents: r.droppedEvents,
 	}
 }
 
@@ -140,6 +156,7 @@ func (l *ledger) finishRound(length time.Duration, registered map[string]bool) {
 	l.Recent[len(l.Recent)-1].Length = length
 	l.Recent = l.periods(figures.Window)
 	l.sampleServers(length)
+	l.extendTrend(registered)
 
 	absent := slices.DeleteFunc(slices.Collect(maps.Keys(l.Servers)), func(id string) bool { return registered[id] })
 	if excess := len(absent) - maxAbsentServers; excess > 0 {
@@ -186,6 +203,7 @@ func (l *ledger) report(stale bool) *figures.Report {
 		report.Rates = fleet.Rates()
 		report.LastMinute = lastMinute.Rates()
 		report.Servers = l.Coverage
+		report.Drop = l.Drop
 		report.FailingStores = l.FailingStores
 		report.Failures = l.Failures
 		report.Overflowed = l.overflowed()

@@ -17,8 +17,9 @@ import (
 
 const (
 	// PeerPrefix is the path on the peer port under which PeerHandler must be registered.
-	PeerPrefix = "/hitrate/"
-	ledgerPath = PeerPrefix + "ledger"
+	PeerPrefix    = "/hitrate/"
+	ledgerPath    = PeerPrefix + "ledger"
+	newLedgerPath = PeerPrefix + "new-ledger"
 
 	// followInterval is how often a follower asks the leader for a newer ledger.
 	followInterval = time.Second
@@ -124,11 +125,26 @@ func (m *Meter) fetch(ctx context.Context, ask func(context.Context, string, []b
 	m.adopt(ask(ctx, ledgerPath, m.ledgerRequest()))
 }
 
-// fetchFromAll adopts the newest ledger of all replicas.
-func (m *Meter) fetchFromAll(ctx context.Context) {
+// fetchFromAll adopts the newest ledger of all replicas. It reports whether at least half of the others have responded.
+func (m *Meter) fetchFromAll(ctx context.Context) bool {
 	c := m.opts.Cluster
-	for _, reply := range leaderrpc.CallAll(ctx, c, c.OtherMembers(), ledgerPath, m.ledgerRequest()) {
+	replies, responses := leaderrpc.CallAll(ctx, c, c.OtherMembers(), ledgerPath, m.ledgerRequest()), 0
+	for _, reply := range replies {
 		m.adopt(reply.Value, reply.Err)
+		if reply.Err == nil {
+			responses++
+		}
+	}
+	return 2*responses >= len(replies)
+}
+
+// distribute sends a leader's next ledger to the other replicas before it publishes it, so that the leader exports
+// nothing that it would not get back after a restart.
+func (m *Meter) distribute(ctx context.Context, next *ledger) {
+	c, encoded := m.opts.Cluster, next.encode()
+	leaderrpc.CallAll(ctx, c, c.OtherMembers(), newLedgerPath, encoded) // A replica that misses it fetches it.
+	if ctx.Err() == nil {
+		m.publish(next, encoded)
 	}
 }
 
@@ -148,10 +164,13 @@ func (m *Meter) adopt(encoded []byte, err error) {
 	}
 }
 
-// PeerHandler serves this replica's ledger. A request names the version that the sender has, and the response is
-// empty unless this replica has a later one.
+// PeerHandler takes the leader's ledgers, and serves this replica's. A request for that names the version that the
+// sender has, and the response is empty unless this replica has a later one.
 func (m *Meter) PeerHandler() http.Handler {
 	mux := http.NewServeMux()
+	mux.HandleFunc(newLedgerPath, func(w http.ResponseWriter, r *http.Request) {
+		m.adopt(io.ReadAll(http.MaxBytesReader(w, r.Body, maxLedgerBytes)))
+	})
 	mux.HandleFunc(ledgerPath, func(w http.ResponseWriter, r *http.Request) {
 		var known version
 		_, _ = fmt.Fscan(io.LimitReader(r.Body, 64), &known.term, &known.round) // An unreadable version counts as 0.

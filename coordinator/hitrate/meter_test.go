@@ -62,8 +62,8 @@ func TestMeter_RatesCoverOnlyRecentTraffic(t *testing.T) {
 		f.start("a", withoutP2P)
 		f.change("a", func(s *fakeServer) { s.started = time.Now().Add(-time.Hour) })
 		f.serve("a", 1000, 1000)
-		if got := f.settle(); got.Served != nil || got.Total.Hit != 1000 {
-			t.Errorf("got %+v for a server's earlier history, want totals but no rate", got)
+		if got := f.settle(); got.Served != nil || got.Total.Hit != 0 {
+			t.Errorf("got %+v for a server's earlier history, want neither totals nor a rate", got)
 		}
 		f.serve("a", 100, 25)
 		f.elect(1)

@@ -41,7 +41,8 @@ func modelLabel(name string) string {
 
 // reading is the result of one scrape of an MP server.
 type reading struct {
-	models byModel // summed over all cache salts
+	models  byModel // summed over all cache salts
+	lookups uint64  // one for each request
 	// lacksHitRate is true if the server has had lookups, but lacks a counter of the served hit rate.
 	lacksHitRate bool
 	// started is the start time of the process in Unix seconds, or 0 if unknown. It identifies the process.
@@ -66,8 +67,9 @@ const (
 	lmcachePrefix   = "lmcache_mp_"
 	startTimeMetric = "process_start_time_seconds"
 	// LMCache increases loadsMetric before it reports the loaded keys as stored.
-	loadsMetric  = lmcachePrefix + "l2_prefetch_load_submitted_objects_chunks_total"
-	writesMetric = lmcachePrefix + "l1_write_chunks_total"
+	loadsMetric   = lmcachePrefix + "l2_prefetch_load_submitted_objects_chunks_total"
+	lookupsMetric = lmcachePrefix + "lookups_requests_total"
+	writesMetric  = lmcachePrefix + "l1_write_chunks_total"
 )
 
 // tokenField returns the field of t that one of LMCache's counters fills, or nil for any other metric. These counters
@@ -121,7 +123,8 @@ func (p *readingParser) addLine(line []byte) error {
 	if string(name) == client.DroppedEventsMetric {
 		counter = &r.droppedEvents
 	}
-	if field == nil && counter == nil && string(name) != loadsMetric && string(name) != startTimeMetric {
+	isOther := string(name) == loadsMetric || string(name) == lookupsMetric || string(name) == startTimeMetric
+	if field == nil && counter == nil && !isOther {
 		return nil
 	}
 	model, value, ok := client.ParseSample(string(line[nameEnd:]), "model_name")
@@ -139,6 +142,8 @@ func (p *readingParser) addLine(line []byte) error {
 		}
 	case string(name) == loadsMetric:
 		r.loadedKeys += uint64(value)
+	case string(name) == lookupsMetric:
+		r.lookups += uint64(value)
 	default:
 		r.started = value
 	}

@@ -23,7 +23,7 @@ func TestParseReading_RecordedServers(t *testing.T) {
 	for name, want := range map[string]reading{
 		"idle": {models: byModel{}, started: started, uptime: time.Minute},
 		"busy": {
-			started: started, uptime: time.Minute, loadedKeys: 24, countsLoads: true,
+			started: started, uptime: time.Minute, lookups: 4, loadedKeys: 24, countsLoads: true,
 			models: byModel{
 				"m": {Requested: 4096, Hit: 3072, HitL1: 1024, HitL2: 2048, Prompt: 4096, PromptHit: 3072},
 			},

@@ -115,7 +115,7 @@ func (t *target) enterReading(l *ledger, s *scrape, c *converter) {
 // enterComputed adds computed keys to the ledger. Those that have piled up during a long outage stay out of the rates.
 func (t *target) enterComputed(l *ledger, c *converter, fresh, recomputed tally) {
 	isRecent := t.scraped || time.Since(t.countedAt) <= figures.Window
-	c.enterOrDefer(l, computedKeys{fresh: fresh, recomputed: recomputed, isRecent: isRecent})
+	c.enterOrDefer(l, computedKeys{server: t.id, fresh: fresh, recomputed: recomputed, isRecent: isRecent})
 	t.countedAt = time.Now()
 }
 

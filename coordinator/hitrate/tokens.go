@@ -21,6 +21,7 @@ func kindOf(family *chunks.Family) engineKind {
 
 // computedKeys are keys that one server has computed.
 type computedKeys struct {
+	server            string
 	fresh, recomputed tally
 	isRecent          bool // They count in the rates.
 	wasDeferred       bool
@@ -63,6 +64,9 @@ func (c *converter) enterOrDefer(l *ledger, keys computedKeys) {
 func (c *converter) enter(l *ledger, keys computedKeys) {
 	for model, tokens := range c.tokens(keys) {
 		l.add(model, tokens, keys.isRecent)
+		if keys.isRecent {
+			l.noteRecomputed(keys.server, tokens.Recomputed)
+		}
 	}
 }
 

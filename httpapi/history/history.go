@@ -56,10 +56,11 @@ type Point struct {
 	PromptTokens, FoundTokens float64
 	// P2PLookups and P2PHits are per second.
 	P2PLookups, P2PHits float64
-	// Served, ServedL1 and Recomputed are the served hit rate, its L1 part and the recomputed share.
+	// PromptHit is the served hit rate, ServedVLLM its part from vLLM's own cache, and PromptRecomputed the recomputed
+	// share. They cover whole prompts in both planes.
+	PromptHit, ServedVLLM, PromptRecomputed float64
+	// For MP servers, Served and ServedL1 are shares of the requested tokens, and Recomputed of the computed ones.
 	Served, ServedL1, Recomputed float64
-	// ServedVLLM is the part of Served that in-process engines had in vLLM's own cache.
-	ServedVLLM float64
 	// L2Used, L2Limit, L2Unlimited and L2Fullest are the values of Storage.
 	L2Used, L2Limit, L2Unlimited, L2Fullest float64
 }
@@ -92,8 +93,11 @@ func (r *Recorder) add(now time.Time, c Counters) {
 	p := Point{At: now.Truncate(time.Millisecond), Events: nan, Lookups: nan, LookupMs: nan, CommitMs: nan,
 		PromptTokens: nan, FoundTokens: nan, P2PLookups: nan, P2PHits: nan,
 		L2Used: nan, L2Limit: nan, L2Unlimited: nan, L2Fullest: nan,
-		Served: orNaN(cmp.Or(c.Fleet.Served, c.Engines.Served)), ServedVLLM: orNaN(c.Engines.VLLM),
-		ServedL1: orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
+		PromptHit:        orNaN(cmp.Or(c.Fleet.WithGPU, c.Engines.Served)),
+		ServedVLLM:       orNaN(cmp.Or(c.Fleet.VLLM, c.Engines.VLLM)),
+		PromptRecomputed: orNaN(cmp.Or(c.Fleet.Recomputed, c.Engines.Recomputed)),
+		Served:           orNaN(cmp.Or(c.Fleet.Served, c.Engines.Served)),
+		ServedL1:         orNaN(c.Fleet.L1), Recomputed: orNaN(c.Fleet.RecomputedShare)}
 	if s := c.Storage; s != nil {
 		p.L2Unlimited = float64(s.Unlimited)
 		p.L2Fullest = orNaN(s.Fullest)

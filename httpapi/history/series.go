@@ -31,23 +31,25 @@ func (v *Value) UnmarshalJSON(text []byte) error {
 
 // Series is the response of GET /admin/history. All of its arrays but Marks have the same length.
 type Series struct {
-	Time        []int64 `json:"time_ms"`
-	Events      []Value `json:"events_per_second"`
-	Lookups     []Value `json:"lookups_per_second"`
-	LookupMs    []Value `json:"lookup_ms"`
-	CommitMs    []Value `json:"commit_ms"`
-	Tokens      []Value `json:"lookup_tokens_per_second"`
-	Found       []Value `json:"found_tokens_per_second"`
-	P2PLookups  []Value `json:"p2p_lookups_per_second"`
-	P2PHits     []Value `json:"p2p_hits_per_second"`
-	Served      []Value `json:"served_hit_rate"`
-	ServedL1    []Value `json:"served_l1_hit_rate"`
-	ServedVLLM  []Value `json:"served_vllm_hit_rate"`
-	Recomputed  []Value `json:"recomputed_share"`
-	L2Used      []Value `json:"l2_used_bytes"`
-	L2Limit     []Value `json:"l2_limit_bytes"`
-	L2Unlimited []Value `json:"l2_unlimited_bytes"`
-	L2Fullest   []Value `json:"l2_fullest_ratio"`
+	Time             []int64 `json:"time_ms"`
+	Events           []Value `json:"events_per_second"`
+	Lookups          []Value `json:"lookups_per_second"`
+	LookupMs         []Value `json:"lookup_ms"`
+	CommitMs         []Value `json:"commit_ms"`
+	Tokens           []Value `json:"lookup_tokens_per_second"`
+	Found            []Value `json:"found_tokens_per_second"`
+	P2PLookups       []Value `json:"p2p_lookups_per_second"`
+	P2PHits          []Value `json:"p2p_hits_per_second"`
+	PromptHit        []Value `json:"prompt_hit_rate"`
+	PromptRecomputed []Value `json:"prompt_recomputed_share"`
+	Served           []Value `json:"served_hit_rate"`
+	ServedL1         []Value `json:"served_l1_hit_rate"`
+	ServedVLLM       []Value `json:"served_vllm_hit_rate"`
+	Recomputed       []Value `json:"recomputed_share"`
+	L2Used           []Value `json:"l2_used_bytes"`
+	L2Limit          []Value `json:"l2_limit_bytes"`
+	L2Unlimited      []Value `json:"l2_unlimited_bytes"`
+	L2Fullest        []Value `json:"l2_fullest_ratio"`
 	// Replicas is the number of replicas that contributed to each sample. Only Merge sets it.
 	Replicas []int `json:"replicas,omitzero"`
 	// Marks are those of the whole hour, oldest first.
@@ -71,6 +73,9 @@ var columns = []struct {
 	{func(s *Series) *[]Value { return &s.P2PLookups }, func(p Point) float64 { return p.P2PLookups }, sum},
 	{func(s *Series) *[]Value { return &s.P2PHits }, func(p Point) float64 { return p.P2PHits }, sum},
 	// Every replica has the hit rates of the whole fleet.
+	{func(s *Series) *[]Value { return &s.PromptHit }, func(p Point) float64 { return p.PromptHit }, median},
+	{func(s *Series) *[]Value { return &s.PromptRecomputed }, func(p Point) float64 { return p.PromptRecomputed },
+		median},
 	{func(s *Series) *[]Value { return &s.ServedVLLM }, func(p Point) float64 { return p.ServedVLLM }, median},
 	{func(s *Series) *[]Value { return &s.Served }, func(p Point) float64 { return p.Served }, median},
 	{func(s *Series) *[]Value { return &s.ServedL1 }, func(p Point) float64 { return p.ServedL1 }, median},

@@ -2,7 +2,10 @@ package reports
 
 import (
 	"maps"
+	"math/rand/v2"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/leaderrpc"
@@ -25,8 +28,12 @@ type Options struct {
 //
 // Concurrency: all methods may be called from any goroutine.
 type Collector struct {
-	opts   Options
-	outbox leaderrpc.Buffer[runID, pluginwire.Report] // for the other replicas
+	opts     Options
+	id       uint64                                     // identifies this process to other replicas
+	outbox   leaderrpc.Buffer[runID, pluginwire.Report] // for the other replicas
+	comparer comparer
+	isAlone  atomic.Bool // the cluster has no other replica
+	copies   copies
 
 	mu      sync.Mutex
 	origin  time.Time // time 0 of the ledger
@@ -38,7 +45,10 @@ type Collector struct {
 
 // New returns a Collector without reports.
 func New(o Options) *Collector {
-	c := &Collector{opts: o, origin: time.Now(), ledger: newLedger(), watches: map[registry.WorkerRef]*watch{}}
+	c := &Collector{opts: o, id: rand.Uint64(), origin: time.Now(), ledger: newLedger(),
+		watches: map[registry.WorkerRef]*watch{}}
+	c.comparer.engines = map[string]*comparedEngine{}
+	c.copies.byRequester = map[uint64]*ledgerCopy{}
 	c.outbox.Merge = func(a, b pluginwire.Report) pluginwire.Report {
 		if a.UptimeMs > b.UptimeMs {
 			return a
@@ -50,21 +60,53 @@ func New(o Options) *Collector {
 
 // Receive takes a report that a registered worker has sent to this replica.
 func (c *Collector) Receive(worker registry.WorkerRef, report pluginwire.Report) {
-	c.outbox.Add(runID{worker, report.Run}, report)
-	c.enter([]envelope{{worker, report}})
+	c.outbox.Add(runID{WorkerRef: worker, Run: report.Run}, report)
+	reports := []envelope{{worker, report}}
+	c.observe(reports)
+	if c.isAlone.Load() { // It need not wait for passOn.
+		c.enterTallies(c.comparer.peek(worker.Instance))
+		c.enterReports(reports)
+	}
 }
 
-// enter adds reports to the ledger and the watches.
-func (c *Collector) enter(reports []envelope) {
+// ReceiveSample takes some of the chunks that an engine has just computed. It does not keep the slice.
+func (c *Collector) ReceiveSample(instance string, sample []pluginwire.SampledChunk) {
+	c.comparer.compare(c.opts.Registry(), instance, sample)
+}
+
+// observe passes reports to the watches and the comparer.
+func (c *Collector) observe(reports []envelope) {
 	reg, isCurrent := c.opts.Registry(), c.opts.IsCurrent()
 	for _, e := range reports {
 		info, isRegistered := reg.Worker(e.Worker)
-		c.lock()
-		c.ledger.enter(e.Worker, e.Report)
-		if isRegistered {
-			c.watches[e.Worker] = c.watches[e.Worker].observe(e.Report, info, isCurrent, time.Now())
+		if !isRegistered {
+			continue
 		}
+		c.lock()
+		c.watches[e.Worker] = c.watches[e.Worker].observe(e.Report, info, isCurrent, time.Now())
+		isNew := c.ledger.isNew(c.ledger.Now - uptimeOf(e.Report))
 		c.mu.Unlock()
+		if e.Report.Usage != nil {
+			c.comparer.learn(e.Worker.Instance, e.Report, isNew)
+		}
+	}
+}
+
+func (c *Collector) enterReports(reports []envelope) {
+	c.lock()
+	defer c.mu.Unlock()
+	for _, e := range reports {
+		if r, hasUsage := readingOf(e); hasUsage {
+			c.ledger.enter(r)
+		}
+	}
+}
+
+func (c *Collector) enterTallies(tallies []reading) {
+	c.lock()
+	defer c.mu.Unlock()
+	for _, r := range tallies {
+		c.ledger.enter(r)
 	}
 }
 
@@ -76,10 +118,19 @@ func (c *Collector) lock() {
 
 // expire drops what is too old.
 func (c *Collector) expire() {
+	c.copies.expire()
 	c.lock()
 	defer c.mu.Unlock()
 	c.ledger.advance(c.ledger.Now)
 	maps.DeleteFunc(c.watches, func(_ registry.WorkerRef, w *watch) bool { return time.Since(w.heard) > retention })
+}
+
+// HasTotals is false from the start of the replica until it has taken over the totals of the others. Its own must not
+// be shown until then, because they are about to jump.
+func (c *Collector) HasTotals() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.ledger.IsSettled
 }
 
 // Fleet returns the figures of all engines, and how many of the registered ones they cover.
@@ -102,7 +153,7 @@ func (c *Collector) Fleet(registered []registry.InstanceInfo) hitrate.EngineRepo
 func (c *Collector) LastMinute() hitrate.EngineRates {
 	c.lock()
 	defer c.mu.Unlock()
-	return tokensOf(c.ledger.Fleet.sum(c.ledger.Now, time.Minute)).Rates()
+	return c.ledger.Fleet.sum(c.ledger.Now, time.Minute).tokens().Rates()
 }
 
 // Engine returns the figures of one engine, or nil if they are unknown.
@@ -113,16 +164,23 @@ func (c *Collector) Engine(instance string) *hitrate.EngineFigures {
 }
 
 // Drop returns nil unless the fleet's hit rate has dropped within the last hour.
-func (c *Collector) Drop(registered []registry.InstanceInfo) *Drop {
+func (c *Collector) Drop(registered []registry.InstanceInfo) *hitrate.Drop {
 	running := make(map[string]bool, len(registered))
 	for _, e := range registered {
-		for _, w := range e.Workers {
-			running[e.Instance] = running[e.Instance] || w.Liveness == registry.Alive
+		if slices.ContainsFunc(e.Workers, func(w registry.WorkerInfo) bool { return w.Liveness == registry.Alive }) {
+			running[e.Instance] = true
 		}
 	}
 	c.lock()
-	defer c.mu.Unlock()
-	return c.ledger.findDrop(func(instance string) bool { return running[instance] })
+	drop := c.ledger.findDrop(func(instance string) bool { return running[instance] })
+	c.mu.Unlock()
+	if drop != nil && drop.Cause == hitrate.NewPrompts && len(running) > 1 {
+		// An engine of unknown kind may hold the prompts.
+		drop.MayBeRouting = drop.MayBeRouting || slices.ContainsFunc(registered, func(e registry.InstanceInfo) bool {
+			return running[e.Instance] && e.Keys > 0 && c.comparer.kindOf(e.Instance) == ""
+		})
+	}
+	return drop
 }
 
 // Worker returns what a worker's reports show, or false if it has sent none since it registered.

@@ -21,7 +21,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-const heartbeatInterval = 10 * time.Second
+const (
+	heartbeatInterval = 10 * time.Second
+	maxResponseBytes  = 4 << 20 // of the peer port
+)
 
 // testCluster is a set of collectors that share a registry, in virtual time.
 type testCluster struct {
@@ -79,6 +82,15 @@ func (c *testCluster) kill(id string) {
 	}
 }
 
+// setReachable cuts a replica off from the requests of the others, or reconnects it.
+func (c *testCluster) setReachable(r *testReplica, isReachable bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if delete(c.replicas, r.id); isReachable {
+		c.replicas[r.id] = r
+	}
+}
+
 func (c *testCluster) replica(id string) *testReplica {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -96,8 +108,8 @@ func (r *testReplica) CallMember(_ context.Context, id, path string, body []byte
 	}
 	response := httptest.NewRecorder()
 	other.handler.ServeHTTP(response, httptest.NewRequest(http.MethodPost, path, bytes.NewReader(body)))
-	if response.Code != http.StatusOK {
-		return nil, fmt.Errorf("status %d: %s", response.Code, response.Body)
+	if response.Code != http.StatusOK || response.Body.Len() > maxResponseBytes {
+		return nil, fmt.Errorf("status %d: %.100s", response.Code, response.Body)
 	}
 	return response.Body.Bytes(), nil
 }
@@ -107,6 +119,7 @@ type testEngine struct {
 	ref     registry.WorkerRef
 	started time.Time
 	usage   pluginwire.Usage
+	kind    string
 }
 
 func (c *testCluster) startEngine(name string) *testEngine {
@@ -118,7 +131,7 @@ func (c *testCluster) startEngine(name string) *testEngine {
 
 func (e *testEngine) report() pluginwire.Report {
 	return pluginwire.Report{Run: uint64(e.started.UnixNano()), UptimeMs: time.Since(e.started).Milliseconds(),
-		Usage: new(e.usage)}
+		Usage: new(e.usage), Kind: e.kind}
 }
 
 // run lets each engine serve the same traffic before each of its heartbeats, which go to n1.
@@ -179,8 +192,8 @@ func TestCollector_EveryReplicaCountsEachTokenOnce(t *testing.T) {
 			c.run(heartbeatInterval, pluginwire.Usage{}, engines...)
 			settle()
 			for _, id := range slices.Sorted(maps.Keys(c.replicas)) {
-				if got := c.replica(id).Fleet(nil).Total; got != tokensOf(want) {
-					t.Errorf("seed %d, %s: got %+v, want %+v", seed, id, got, tokensOf(want))
+				if got := c.replica(id).Fleet(nil).Total; got != countsOf(want).tokens() {
+					t.Errorf("seed %d, %s: got %+v, want %+v", seed, id, got, want)
 				}
 			}
 		})
@@ -233,6 +246,7 @@ func TestCollector_SkipsThePastOfAnOldRun(t *testing.T) {
 			restart("n3")
 		}
 		c.run(3*heartbeatInterval, pluginwire.Usage{Requests: 1, LMCache: 20, Computed: 80}, a)
+		settle()
 		fleet := c.replica("n1").Fleet(nil)
 		wantRate(t, "served", fleet.Served, 0.2)
 		if want := (hitrate.EngineTokens{LMCache: 40, Computed: 160}); fleet.Total != want {
@@ -244,12 +258,13 @@ func TestCollector_SkipsThePastOfAnOldRun(t *testing.T) {
 func TestCollector_ForgetsSilentEngines(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *testCluster) {
 		c.run(time.Minute, pluginwire.Usage{Requests: 1, LMCache: 100}, c.startEngine("a"))
-		time.Sleep(lookback + retention)
+		time.Sleep(hitrate.Lookback + retention)
 		synctest.Wait()
 		r := c.replica("n2")
 		r.lock()
 		defer r.mu.Unlock()
-		if n := len(r.ledger.Runs) + len(r.ledger.Engines) + len(r.ledger.Fleet.Samples) + len(r.watches); n > 0 {
+		if n := len(r.ledger.Runs) + len(r.ledger.Engines) + len(r.ledger.Fleet.Samples) + len(r.watches) +
+			len(r.comparer.engines); n > 0 {
 			t.Errorf("got %d entries, want none", n)
 		}
 	})

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -22,7 +23,7 @@ func TestDrop_NamesTheLikelyCause(t *testing.T) {
 		name string
 		// change runs after ten normal minutes of both engines.
 		change func(c *testCluster, a, b *testEngine)
-		want   *Drop
+		want   *hitrate.Drop
 	}{
 		{name: "steady", change: func(c *testCluster, a, b *testEngine) { c.run(time.Hour, normal, a, b) }},
 		{name: "idle", change: func(c *testCluster, a, b *testEngine) {
@@ -44,24 +45,24 @@ func TestDrop_NamesTheLikelyCause(t *testing.T) {
 				c.run(time.Minute, served(35, 40, 0), a, b)
 				c.run(2*time.Minute, served(35, 40, 0), b)
 			},
-			want: &Drop{Cause: Evictions, Engines: []string{"b", "a"}},
+			want: &hitrate.Drop{Cause: hitrate.Evictions, Caches: []string{"b", "a"}},
 		},
 		{
 			name:   "clears",
 			change: func(c *testCluster, a, _ *testEngine) { c.run(5*time.Minute, served(35, 2, 35), a) },
-			want:   &Drop{Cause: Clears, Engines: []string{"a"}},
+			want:   &hitrate.Drop{Cause: hitrate.Clears, Caches: []string{"a"}},
 		},
 		{
 			name:   "new prompts",
 			change: func(c *testCluster, a, b *testEngine) { c.run(5*time.Minute, low, a, b) },
-			want:   &Drop{Cause: NewPrompts},
+			want:   &hitrate.Drop{Cause: hitrate.NewPrompts},
 		},
 		{
 			name: "restart",
 			change: func(c *testCluster, _, b *testEngine) {
 				c.run(4*time.Minute, low, c.startEngine("a"), b)
 			},
-			want: &Drop{Cause: Restarts, Engines: []string{"a"}},
+			want: &hitrate.Drop{Cause: hitrate.Restarts, Caches: []string{"a"}},
 		},
 		{
 			name: "scale-in",
@@ -69,7 +70,7 @@ func TestDrop_NamesTheLikelyCause(t *testing.T) {
 				c.reg.Deregister(a.ref, registry.Micros(time.Now().UnixMicro()))
 				c.run(4*time.Minute, low, b)
 			},
-			want: &Drop{Cause: Restarts, Engines: []string{"a"}},
+			want: &hitrate.Drop{Cause: hitrate.Restarts, Caches: []string{"a"}},
 		},
 		{
 			name: "new prompts long after a restart",
@@ -78,7 +79,7 @@ func TestDrop_NamesTheLikelyCause(t *testing.T) {
 				c.run(20*time.Minute, served(74, 2, 0), a, b)
 				c.run(5*time.Minute, low, a, b)
 			},
-			want: &Drop{Cause: NewPrompts},
+			want: &hitrate.Drop{Cause: hitrate.NewPrompts},
 		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -91,7 +92,7 @@ func TestDrop_NamesTheLikelyCause(t *testing.T) {
 				case got == nil && tt.want == nil:
 				case got == nil || tt.want == nil:
 					t.Errorf("got %+v, want %+v", got, tt.want)
-				case got.Cause != tt.want.Cause || !slices.Equal(got.Engines, tt.want.Engines) || got.From < 0.73:
+				case got.Cause != tt.want.Cause || !slices.Equal(got.Caches, tt.want.Caches) || got.From < 0.73:
 					t.Errorf("got %+v, want %+v from 75%%", got, tt.want)
 				}
 			})
@@ -105,7 +106,7 @@ func TestDrop_DoesNotBlameTheFirstStart(t *testing.T) {
 		a := c.startEngine("a")
 		c.run(time.Minute, served(75, 0, 0), a)
 		c.run(2*time.Minute, served(5, 0, 0), a)
-		if got := c.replica("n1").Drop(c.reg.Instances()); got == nil || got.Cause != NewPrompts {
+		if got := c.replica("n1").Drop(c.reg.Instances()); got == nil || got.Cause != hitrate.NewPrompts {
 			t.Errorf("got %+v, want a drop because of new prompts", got)
 		}
 	})
@@ -125,7 +126,7 @@ func TestDrop_IgnoresTheNoiseOfLightTraffic(t *testing.T) {
 				usage = usage.Plus(pluginwire.Usage{Requests: 1, LMCache: hit, Computed: 1000 - hit})
 			}
 			l.advance(minute * time.Minute)
-			l.enter(registry.WorkerRef{Instance: "a"}, pluginwire.Report{UptimeMs: l.Now.Milliseconds(), Usage: &usage})
+			l.enter(reading{Uptime: l.Now, Usage: countsOf(usage)})
 			if l.findDrop(func(string) bool { return true }) != nil {
 				drops++
 			}

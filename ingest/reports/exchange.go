@@ -1,9 +1,7 @@
 package reports
 
 import (
-	"bytes"
 	"context"
-	"encoding/gob"
 	"encoding/json"
 	"net/http"
 	"slices"
@@ -13,7 +11,6 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
-	"github.com/kvctrl/kvctrl/internal/telemetry/hitrate"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -23,10 +20,13 @@ const (
 	// PeerPrefix is the path on the peer port under which PeerHandler must be registered.
 	PeerPrefix      = "/engine-reports/"
 	reportsPath     = PeerPrefix + "reports"
+	talliesPath     = PeerPrefix + "tallies"
 	ledgerPath      = PeerPrefix + "ledger"
 	connectionsPath = PeerPrefix + "connections"
 
-	exchangeInterval = 2 * time.Second
+	exchangeInterval  = 2 * time.Second
+	startTime         = 10 * time.Second
+	startPollInterval = 20 * time.Millisecond
 	// reportsPerRequest keeps a request at about 1 MB.
 	reportsPerRequest = 4096
 	maxRequestBytes   = reportsPerRequest * (pluginwire.MaxReportBytes + fsm.MaxName)
@@ -40,19 +40,18 @@ type envelope struct {
 
 // Serve exchanges reports with the other replicas until ctx ends.
 func (c *Collector) Serve(ctx context.Context) error {
-	started := time.Now()
-	hasCopied := false
-	for backoff.Sleep(ctx, exchangeInterval) {
+	// A replica usually has a leader at once, and should not lack its totals for much longer.
+	for began := time.Now(); !c.opts.IsCurrent() && time.Since(began) < startTime; {
+		if !backoff.Sleep(ctx, startPollInterval) {
+			return nil
+		}
+	}
+	var progress catchingUp
+	for c.catchUp(ctx, &progress); backoff.Sleep(ctx, exchangeInterval); c.catchUp(ctx, &progress) {
 		c.passOn(ctx)
 		c.expire()
-		if c.opts.Registry().Totals().Workers == 0 {
-			c.setUnconnected(false)
-			continue
-		}
-		if !hasCopied && time.Since(started) < hitrate.Window {
-			hasCopied = c.copyLedger(ctx)
-		}
-		c.setUnconnected(c.opts.EventConnections() == 0 && c.areOthersUnconnected(ctx))
+		hasWorkers := c.opts.Registry().Totals().Workers > 0
+		c.setUnconnected(hasWorkers && c.opts.EventConnections() == 0 && c.areOthersUnconnected(ctx))
 	}
 	return nil
 }
@@ -61,42 +60,27 @@ func (c *Collector) callOthers(ctx context.Context, path string, request []byte)
 	return leaderrpc.CallAll(ctx, c.opts.Members, c.opts.Members.OtherMembers(), path, request)
 }
 
-// passOn sends the reports that this replica has received to the others.
+// passOn sends the reports that this replica has received, and its tallies, to the others. Only then does it enter them
+// in its own ledger, so that it exports nothing that it would not get back after a restart.
 func (c *Collector) passOn(ctx context.Context) {
 	var reports []envelope
 	for id, report := range c.outbox.Take() {
 		reports = append(reports, envelope{id.WorkerRef, report})
 	}
-	for part := range slices.Chunk(reports, reportsPerRequest) {
+	tallies := c.comparer.take()
+	sendAll(ctx, c, talliesPath, tallies)
+	sendAll(ctx, c, reportsPath, reports)
+	c.enterTallies(tallies)
+	c.enterReports(reports)
+	c.isAlone.Store(c.HasTotals() && len(c.opts.Members.OtherMembers()) == 0)
+}
+
+func sendAll[T any](ctx context.Context, c *Collector, path string, items []T) {
+	for part := range slices.Chunk(items, reportsPerRequest) {
 		if request, err := json.Marshal(part); err == nil {
-			c.callOthers(ctx, reportsPath, request)
+			c.callOthers(ctx, path, request)
 		}
 	}
-}
-
-// copyLedger adopts the oldest ledger of all replicas, and reports whether any has responded.
-func (c *Collector) copyLedger(ctx context.Context) (hasResponse bool) {
-	for _, reply := range c.callOthers(ctx, ledgerPath, nil) {
-		other := newLedger()
-		if reply.Err == nil && gob.NewDecoder(bytes.NewReader(reply.Value)).Decode(other) == nil {
-			c.adopt(other)
-			hasResponse = true
-		}
-	}
-	return hasResponse
-}
-
-// adopt replaces the ledger if the other one is older, and enters the reports that the other one lacks.
-func (c *Collector) adopt(other *ledger) {
-	c.lock()
-	defer c.mu.Unlock()
-	if other.Now <= c.ledger.Now {
-		return
-	}
-	for id, r := range c.ledger.Runs {
-		other.enter(id.WorkerRef, pluginwire.Report{Run: id.Run, UptimeMs: r.Uptime.Milliseconds(), Usage: &r.Usage})
-	}
-	c.ledger, c.origin = other, time.Now().Add(-other.Now)
 }
 
 // areOthersUnconnected reports whether every other replica says that it has no connection for cache events.
@@ -120,30 +104,26 @@ func (c *Collector) setUnconnected(isUnconnected bool) {
 // PeerHandler responds to the other replicas.
 func (c *Collector) PeerHandler() http.Handler {
 	mux := http.NewServeMux()
-	mux.HandleFunc("POST "+reportsPath, func(w http.ResponseWriter, r *http.Request) {
-		var reports []envelope
-		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRequestBytes)).Decode(&reports); err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
-		c.enter(reports)
-	})
-	mux.HandleFunc("POST "+ledgerPath, func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = w.Write(c.encodeLedger()) // After an error, the other replica asks again.
-	})
+	mux.Handle("POST "+reportsPath, receiveAll(func(reports []envelope) {
+		c.observe(reports)
+		c.enterReports(reports)
+	}))
+	mux.Handle("POST "+talliesPath, receiveAll(c.enterTallies))
+	mux.HandleFunc("POST "+ledgerPath, c.serveLedger)
 	mux.HandleFunc("POST "+connectionsPath, func(w http.ResponseWriter, _ *http.Request) {
 		_ = json.NewEncoder(w).Encode(c.opts.EventConnections())
 	})
 	return mux
 }
 
-// encodeLedger uses gob, which takes a fifth of the bytes of JSON.
-func (c *Collector) encodeLedger() []byte {
-	c.lock()
-	defer c.mu.Unlock()
-	var encoded bytes.Buffer
-	if err := gob.NewEncoder(&encoded).Encode(c.ledger); err != nil {
-		panic("bug: encode the ledger: " + err.Error())
+// receiveAll handles the requests of sendAll.
+func receiveAll[T any](enter func([]T)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var items []T
+		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRequestBytes)).Decode(&items); err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		enter(items)
 	}
-	return encoded.Bytes()
 }

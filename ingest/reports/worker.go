@@ -20,8 +20,13 @@ type Worker struct {
 	// ChunkSize and ProbeKey are those of pluginwire.Report.
 	ChunkSize int
 	ProbeKey  registry.Key
-	// Disk is that of the last report. It must not be modified.
-	Disk *pluginwire.Disk
+	// Disk and Ranks are those of the last report. They must not be modified.
+	Disk  *pluginwire.Disk
+	Ranks []int64
+	// Uptime is the age of the process at that report.
+	Uptime time.Duration
+	// IsUnused is true if its engine has served no request, and it has sent no event.
+	IsUnused bool
 	// Missing counts the cache events that the worker has sent to the locations that have been stalled for at least
 	// StallTime. Stalled is the time since the first of them.
 	Missing int64
@@ -89,12 +94,14 @@ func appliedEvents(info registry.WorkerInfo, location string) int64 {
 	return 0
 }
 
-func (w *watch) uptime() time.Duration { return time.Duration(w.report.UptimeMs) * time.Millisecond }
+func (w *watch) uptime() time.Duration { return uptimeOf(w.report) }
 
 // worker returns what the watch shows. info is current, so a stall ends as soon as an event has been applied.
 func (w *watch) worker(info registry.WorkerInfo) Worker {
-	result := Worker{ChunkSize: w.report.ChunkSize, ProbeKey: registry.Key(w.report.ProbeKey), Disk: w.report.Disk}
+	result := Worker{ChunkSize: w.report.ChunkSize, ProbeKey: registry.Key(w.report.ProbeKey), Disk: w.report.Disk,
+		Ranks: w.report.Ranks, Uptime: w.uptime(), IsUnused: w.report.Usage != nil && w.report.Usage.Requests == 0}
 	for location, s := range w.streams {
+		result.IsUnused = result.IsUnused && s.sent == 0
 		stalled := w.uptime() - s.firstMissing
 		if s.sent <= s.settled || stalled < StallTime || appliedEvents(info, location) != s.applied {
 			continue

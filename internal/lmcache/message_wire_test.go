@@ -188,7 +188,7 @@ func compareValue(t *testing.T, m Message, recorded json.RawMessage, row wireRow
 // values. LMCache lacks these fields.
 func deleteUnsetPluginFields(v map[string]any) {
 	zeroValues := map[string]any{
-		"report": "",
+		"report": "", "sample": "",
 		"plugin": "0", "registration_id": "0", "time_limit": "0", "limited": false, "longer_ttl": "0", "pins": "",
 		"dest_instance": "", "dest_worker": "0", "prompt_digest": "", "ended_pin": false, "pinned_tokens": "0",
 	}

@@ -371,7 +371,7 @@ func TestPage_ServedHitRateOfEngines(t *testing.T) {
 	awaitRow(p, "^a .* yes 25%")
 	awaitRow(p, "^unmodified .* no –")
 	p.Click("tbody a", "a")
-	awaitText(p, ".facts", "LMCache 25% Peers 0% Lost to evictions 25% Eviction age")
+	awaitText(p, ".facts", "LMCache 25% Peers 0% Recomputed 0% Lost to evictions 25% Eviction age")
 	checkLayout(p)
 	checkAccessibility(t, p)
 }

@@ -31,7 +31,7 @@ func TestPage_Servers(t *testing.T) {
 	p.Fill("[aria-label=Model]", "sim")
 	p.Await(`texts("tbody tr").filter(row => / sim [\d.]+% /.test(row)).length === 3`)
 	p.Click("tbody a", name+"0")
-	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /tiers [\d.]+%.*requested \d/.test(text(".legend"))`)
+	p.Await(`/^Hit rate [\d.]+%/.test(text(".tiles")) && /tiers [\d.]+%.*requested \d/.test(text(".legend"))`)
 
 	visit(p, "lookup")
 	Eventually(t, browser.AwaitTimeout, "the prompt is cached", func() error {
@@ -103,7 +103,7 @@ func TestPage_Servers(t *testing.T) {
 	awaitPredictedHitRate(t, p, "0%", r.URL("/directory/match"),
 		jsonMap{"model_name": "sim", "token_ids": tokenRange(5, 4096)})
 	visit(p, "")
-	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /all tiers [\d.]+%/.test(text(".legend"))`)
+	p.Await(`/^Served hit rate [\d.]+%/.test(text(".tiles")) && /all caches [\d.]+%/.test(text(".legend"))`)
 	visit(p, "storage")
 	awaitRow(p, "^"+name+"0/fs no problems Only reported files count")
 	p.Await(`/^used [1-9]/.test(text(".legend")) && $(".mark-lines .drain")`)

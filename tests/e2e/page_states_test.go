@@ -69,10 +69,11 @@ func TestPage_States(t *testing.T) {
 	for report, want := range map[string]string{
 		`undefined`:     "– not measured yet",
 		`{stale: true}`: "– no recent figures from the leader",
-		`{served: 0, with_gpu: 0.5, servers: {scraped: 1}}`: "0% 50% with GPU caches",
-		`{served: null, servers: {off: true}}`:              "– turned off by --scrape-servers=false",
-		`{served: null, servers: {scraped: 1}}`:             "– no lookups by engines",
-		`{served: null, servers: {scraped: 0, failed: 1}}`:  "– cannot scrape 1 of 1 server",
+		`{served: 0, with_gpu: 0.5, lmcache: 0, servers: {}}`: "50% 0% from LMCache and peers",
+		`{served: 0.5, servers: {scraped: 1}}`:                "50% of the tokens that vLLM lacked",
+		`{served: null, servers: {off: true}}`:                "– turned off by --scrape-servers=false",
+		`{served: null, servers: {scraped: 1}}`:               "– no lookups by engines",
+		`{served: null, servers: {scraped: 0, failed: 1}}`:    "– cannot scrape 1 of 1 server",
 	} {
 		p.Expect(call("views/overview.js", "servedTile("+report+")")+
 			`.then(({value, detail}) => value + " " + [detail.props?.children ?? detail].flat().join(""))`, want)

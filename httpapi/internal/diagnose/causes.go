@@ -8,6 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/encoding/plural"
+	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -161,7 +162,15 @@ func (x *explainer) describeEvictionAge() string {
 // checkUnseen detects engines that could hold the prompt without a lookup finding it.
 func (x *explainer) checkUnseen() {
 	var unseen replica.Problems
-	ReportUnseen(x.reports, x.finder, x.engines, x.now, unseen.AddFinding)
+	isEmpty := map[string]bool{}
+	for _, engine := range x.engines {
+		isEmpty[engine.Instance] = engine.Keys == 0
+	}
+	ReportUnseen(x.reports, x.finder, x.engines, x.now, func(f problem.Finding) {
+		if f.Code != problem.KeysUnknown.Code || !isEmpty[f.Name] {
+			unseen.AddFinding(f)
+		}
+	})
 	for _, p := range unseen.List() {
 		x.Reasons = append(x.Reasons, p.Reason)
 	}
@@ -254,12 +263,14 @@ func (x *explainer) checkIncompleteIndex(instance string) {
 	}
 }
 
-// checkNeverHit detects instances on which no lookup has ever found a chunk.
+// checkNeverHit detects instances on which no lookup has ever found a chunk. It leaves out those that report their
+// hashing, which checkUnseen judges.
 func (x *explainer) checkNeverHit() {
 	var names []string
 	keys := int64(0)
 	for _, engine := range x.engines {
-		if engine.Keys > 0 && !x.finder.HasFoundAt(engine.Instance) {
+		if _, isKnown := hashingOf(x.reports, engine); !isKnown && engine.Keys > 0 &&
+			!x.finder.HasFoundAt(engine.Instance) {
 			names = append(names, fmt.Sprintf("%q", engine.Instance))
 			keys += engine.Keys
 		}
@@ -296,9 +307,8 @@ func (x *explainer) addNotStored() {
 	if x.mayBeInOtherScope() {
 		causes = "it is stored for another tenant, tags or adapter, was never stored"
 	}
-	what := fmt.Sprintf("no worker has reported the prompt's first chunk: %s, was lost in an engine "+
-		"restart, or was evicted too long ago to be tracked; other prompts take up %s on %s",
-		causes, plural.Count(keys, "chunk"), plural.Count(workers, "worker"))
+	what := fmt.Sprintf("no worker has reported the prompt's first chunk: %s%s; other prompts take up %s on %s",
+		causes, x.describeLosses(), plural.Count(keys, "chunk"), plural.Count(workers, "worker"))
 	if keys == 0 {
 		what = fmt.Sprintf("nothing is stored at all (%s registered)", plural.Count(workers, "worker"))
 	}
@@ -317,11 +327,34 @@ func (x *explainer) addNotStored() {
 	x.Reasons.Add("not_stored", advice, "%s", what)
 }
 
-// silentEngines returns the quoted names of the requested engines that have never reported a chunk.
+// describeLosses continues a list of causes with the ways in which a chunk can have left without a trace.
+func (x *explainer) describeLosses() string {
+	if slices.ContainsFunc(x.engines, mayHaveEvicted) {
+		return ", was lost in an engine restart, or was evicted too long ago to be tracked"
+	}
+	return ", or was lost in an engine restart"
+}
+
+// mayHaveEvicted is false if each event that an engine has sent has added a chunk.
+func mayHaveEvicted(engine registry.InstanceInfo) bool {
+	for _, w := range engine.Workers {
+		for _, l := range w.Locations {
+			if !l.Numbered || l.NextSeq != l.Keys {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// silentEngines returns the quoted names of the requested engines that have never reported a chunk, except for those
+// that say that they have had nothing to store.
 func (x *explainer) silentEngines() (names []string) {
 	for _, engine := range x.engines {
-		isRequested := x.instance == "" || engine.Instance == x.instance
-		if isRequested && !slices.ContainsFunc(engine.Workers, func(w registry.WorkerInfo) bool { return w.Stores }) {
+		if !slices.ContainsFunc(engine.Workers, func(info registry.WorkerInfo) bool {
+			w, _ := x.reports.Worker(info)
+			return info.Stores || w.IsUnused && !info.CacheFailed
+		}) {
 			names = append(names, fmt.Sprintf("%q", engine.Instance))
 		}
 	}

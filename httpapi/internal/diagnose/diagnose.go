@@ -173,8 +173,8 @@ func (x *explainer) explainMissingChunk(profile *promptkeys.Finding, hit promptk
 	}
 	x.Reasons.Add("prefix_only", "No action needed if prompts differ from that point on, as with a new turn of a "+
 		"chat. Otherwise, see the reasons below.",
-		"instance %q does not hold %s, and no eviction of it is on record: it was never stored there, was lost in "+
-			"a restart, or was evicted too long ago to be tracked", hit.Instance, chunk)
+		"instance %q does not hold %s, and no eviction of it is on record: it was never stored there%s",
+		hit.Instance, chunk, x.describeLosses())
 }
 
 // explainMiss adds the reasons for a miss: first the certain causes, then the likely causes from the workers' state,
@@ -192,14 +192,18 @@ func (x *explainer) explainMiss() {
 		x.checkProfileMismatch(0)
 		return
 	}
-	certain := x.checkProfileMismatch(0)
-	certain = x.checkIncompleteRanks() || certain
+	isMisread := x.checkProfileMismatch(0)
+	certain := x.checkIncompleteRanks() || isMisread
 	certain = x.checkOtherInstance() || certain
-	certain = x.checkEvicted() || certain
+	isEvicted := x.checkEvicted()
+	certain = isEvicted || certain
 	certain = x.checkMissingFirstChunk() || certain
 	certain = x.checkOtherScope() || certain
 	x.checkUnseen()
-	x.checkRemovedWorkers()
+	// The chunk is still there, or has outlasted every removed worker. A named instance may not have been its holder.
+	if !isMisread && (!isEvicted || x.instance != "") {
+		x.checkRemovedWorkers()
+	}
 	x.checkIncompleteIndex("")
 	switch {
 	case certain:

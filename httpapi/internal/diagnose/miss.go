@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvctrl/kvctrl/ingest/reports"
 	"github.com/kvctrl/kvctrl/internal/health/problem"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
@@ -24,6 +25,7 @@ const (
 // Concurrency: safe for concurrent use.
 type Misses struct {
 	Finder     *promptkeys.Finder
+	Reports    *reports.Collector
 	fleet      atomic.Pointer[cachedReason]
 	refreshing atomic.Bool // true while a goroutine refreshes the cached reason
 }
@@ -99,10 +101,22 @@ func (m *Misses) fleetReason(reg *registry.Registry, now time.Time) string {
 		return "worker_unregistered"
 	case t.UnrepairedWorkers > 0:
 		return "unrepaired"
-	case t.Keys > 0 && !m.Finder.HasFound():
+	case t.Keys > 0 && !m.Finder.HasFound() && m.mayHaveUnknownProfile(reg):
 		return "unknown_profile"
 	}
 	return ""
+}
+
+// mayHaveUnknownProfile reports whether an engine holds chunks, and has not proved that lookups compute its keys.
+func (m *Misses) mayHaveUnknownProfile(reg *registry.Registry) bool {
+	checks := hashChecks{}
+	return slices.ContainsFunc(reg.Instances(), func(engine registry.InstanceInfo) bool {
+		if engine.Keys == 0 {
+			return false
+		}
+		h, isKnown := hashingOf(m.Reports, engine)
+		return !isKnown || checks.check(m.Finder, h).Code != ""
+	})
 }
 
 // hasRecentExpiry reports whether a worker that held chunks has expired recently and has not registered again.

@@ -16,11 +16,7 @@ import (
 // kvctrl cannot compute its keys.
 func ReportUnseen(collector *reports.Collector, finder *promptkeys.Finder, engines []registry.InstanceInfo,
 	now time.Time, add func(problem.Finding)) {
-	type hashing struct {
-		chunkSize int
-		key       registry.Key
-	}
-	mismatches := map[hashing]problem.Finding{} // A fleet has few different ones.
+	checks := hashChecks{}
 	unconnected := collector.Unconnected()
 	for _, engine := range engines {
 		var events, keys problem.Finding
@@ -41,10 +37,7 @@ func ReportUnseen(collector *reports.Collector, finder *promptkeys.Finder, engin
 				events = missingEvents(w)
 			}
 			if h := (hashing{w.ChunkSize, w.ProbeKey}); h.chunkSize > 0 && keys.Code == "" {
-				if _, isChecked := mismatches[h]; !isChecked {
-					mismatches[h] = checkHashing(finder, h.chunkSize, h.key)
-				}
-				keys = mismatches[h]
+				keys = checks.check(finder, h)
 			}
 		}
 		for _, f := range []problem.Finding{events, keys} {
@@ -63,6 +56,32 @@ func missingEvents(w reports.Worker) problem.Finding {
 	}
 	return f.NoticeIf(true).WithAdvice("no action needed after a failover: its next event repairs the index. " +
 		"Otherwise, " + f.Advice)
+}
+
+// hashing is the key that an engine computes for a fixed chunk, which shows its hash profile.
+type hashing struct {
+	chunkSize int
+	key       registry.Key
+}
+
+// hashingOf returns false unless a worker of the engine has reported its hashing.
+func hashingOf(collector *reports.Collector, engine registry.InstanceInfo) (hashing, bool) {
+	for _, info := range engine.Workers {
+		if w, _ := collector.Worker(info); w.ChunkSize > 0 {
+			return hashing{w.ChunkSize, w.ProbeKey}, true
+		}
+	}
+	return hashing{}, false
+}
+
+// hashChecks holds the results of checkHashing. A fleet has few different ones.
+type hashChecks map[hashing]problem.Finding
+
+func (c hashChecks) check(finder *promptkeys.Finder, h hashing) problem.Finding {
+	if _, isChecked := c[h]; !isChecked {
+		c[h] = checkHashing(finder, h.chunkSize, h.key)
+	}
+	return c[h]
 }
 
 // checkHashing returns an empty finding if lookups compute the same keys as an engine.

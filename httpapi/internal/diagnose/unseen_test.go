@@ -41,6 +41,8 @@ type reportingWorker struct {
 	sent, delivered int64
 	hasOldPlugin    bool
 	disk            *pluginwire.Disk
+	ranks           []int64
+	usage           *pluginwire.Usage
 }
 
 func (*reportingFleet) OtherMembers() []string { return nil }
@@ -107,9 +109,13 @@ func (f *reportingFleet) run(d time.Duration, traffic func()) (found []problem.F
 			liveness.LastSeen = append(liveness.LastSeen,
 				registry.LastSeen{WorkerRef: w.ref, Any: liveness.At, Heartbeat: liveness.At})
 			if !w.hasOldPlugin {
-				f.collector.Receive(w.ref, pluginwire.Report{Run: uint64(w.started.UnixNano()),
+				report := pluginwire.Report{Run: uint64(w.started.UnixNano()),
 					UptimeMs: time.Since(w.started).Milliseconds(), ChunkSize: w.chunkSize, ProbeKey: uint64(w.probe),
-					Events: map[string]int64{registry.CPULocation: w.sent}, Disk: w.disk})
+					Events: map[string]int64{registry.CPULocation: w.sent}, Disk: w.disk, Ranks: w.ranks}
+				if w.usage != nil {
+					report.Usage, report.Kind = new(*w.usage), "model"
+				}
+				f.collector.Receive(w.ref, report)
 			}
 		}
 		f.reg.Load().ApplyLivenessReport(liveness)

@@ -70,6 +70,13 @@ var (
 		Remedy: "set block_size in the pod map to the block size of the engines and routers",
 		Alerts: []string{"KvctrlCacheNotRoutable"},
 	})
+	HitRateDropped = Routing.define(Type{
+		Code: "hit_rate_dropped", Severity: Notice,
+		Cause: "The [served hit rate](../monitoring.md#cache-hit-rate) is at least 10 points lower than it was " +
+			"within the last hour",
+		Remedy: "depends on the likely reason, which the status names: routing, evictions, clears, restarts or new " +
+			"prompts",
+	})
 	RouterUnreachable = Routing.define(Type{
 		Code: "router_unreachable", Severity: Urgent, NormalTime: restartTime,
 		Cause:  "The leader has no connection to an endpoint of `--kv-events-connect`",

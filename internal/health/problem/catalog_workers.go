@@ -1,6 +1,10 @@
 package problem
 
-import "github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
+)
 
 // The problems of in-process engines.
 var (
@@ -54,11 +58,11 @@ var (
 		Remedy: "check that the volume of its local_disk is mounted and writable. If it is full, free some room, and " +
 			"lower max_local_disk_size, which applies to each rank",
 	})
-	HitRateDropped = Workers.define(Type{
-		Code: "hit_rate_dropped", Severity: Notice,
-		Cause: "The [served hit rate](../monitoring.md#cache-hit-rate) is at least 10 points lower than it was " +
-			"within the last hour",
-		Remedy: "depends on the likely reason, which the status names: evictions, clears, restarts or new prompts",
+	RanksMissing = Workers.define(Type{
+		Code: "engine_lacks_ranks", Severity: Urgent, NormalTime: time.Minute,
+		Cause: "An engine that serves, or that started two minutes ago, has ranks that are not registered with it",
+		Remedy: "give all its ranks the same lmcache_instance_id, or none, and restart it. If they have that, check " +
+			"that the missing ranks can reach the replicas",
 	})
 	SameInstanceID = Workers.define(Type{
 		Code: "same_instance_id", Severity: Urgent,

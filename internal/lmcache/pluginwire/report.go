@@ -23,6 +23,11 @@ type Report struct {
 	ProbeKey  uint64 `json:"probe_key,omitempty"`
 	// Usage is sent only by the first rank of an engine, because all ranks serve the same requests.
 	Usage *Usage `json:"usage,omitempty"`
+	// Kind is the same for engines that could use each other's chunks, and that get the same sort of request: it sets
+	// decoders apart. The first rank sends it if it also sends samples; see SampledChunk.
+	Kind string `json:"kind,omitempty"`
+	// Ranks lists the ranks of the engine that have a worker. It is empty with the plugin of 0.17.
+	Ranks []int64 `json:"ranks,omitempty"`
 	// Disk is nil without a disk cache, and with the plugin of 0.17, whose disk does not survive a restart.
 	Disk *Disk `json:"disk,omitempty"`
 }
@@ -83,9 +88,6 @@ func ParseReport(text string) (r Report, err error) {
 	return r, nil
 }
 
-// Prompt returns the number of prompt tokens.
-func (u Usage) Prompt() uint64 { return u.VLLM + u.LMCache + u.Peer + u.Computed }
-
 func (u *Usage) fields() [9]*uint64 {
 	return [...]*uint64{&u.Requests, &u.VLLM, &u.LMCache, &u.Peer, &u.Computed, &u.Evicted, &u.Cleared, &u.Evictions,
 		&u.EvictionAgeMs}
@@ -98,16 +100,4 @@ func (u Usage) Plus(other Usage) Usage {
 		*field += *addends[i]
 	}
 	return u
-}
-
-// Since returns the increase from earlier to u. It returns false if a count has decreased.
-func (u Usage) Since(earlier Usage) (increase Usage, ok bool) {
-	before := earlier.fields()
-	for i, field := range u.fields() {
-		if *field < *before[i] {
-			return Usage{}, false
-		}
-		*field -= *before[i]
-	}
-	return u, true
 }

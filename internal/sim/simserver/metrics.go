@@ -9,7 +9,7 @@ import (
 )
 
 // lookupTokens counts the lookups of one model's engine. A simulated engine has no GPU cache.
-type lookupTokens struct{ prompt, requested, hitL1, hitL2 int }
+type lookupTokens struct{ requests, prompt, requested, hitL1, hitL2 int }
 
 // countLookup counts a lookup of promptTokens tokens that found hitChunks chunks, l1Chunks of them in L1. The caller
 // holds Server.mu.
@@ -20,6 +20,7 @@ func (s *Server) countLookup(model string, promptTokens, hitChunks, l1Chunks int
 	size := s.opts.ChunkSize
 	l1Chunks = min(l1Chunks, hitChunks)
 	tokens := s.lookups[model]
+	tokens.requests++
 	tokens.prompt += promptTokens
 	tokens.requested += promptTokens / size * size
 	tokens.hitL1 += l1Chunks * size
@@ -62,6 +63,8 @@ func (s *Server) metrics(w http.ResponseWriter, _ *http.Request) {
 				name, escapeLabel.Replace(s.opts.Salt), escapeLabel.Replace(model), tokens)
 		}
 		t := lookups[model]
+		fmt.Fprintf(w, "lmcache_mp_lookups_requests_total{cache_salt=\"%s\",model_name=\"%s\"} %d\n",
+			escapeLabel.Replace(s.opts.Salt), escapeLabel.Replace(model), t.requests)
 		write("requested", t.requested)
 		write("hit", t.hitL1+t.hitL2)
 		write("hit_l1", t.hitL1)

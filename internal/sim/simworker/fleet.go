@@ -149,7 +149,7 @@ func (f *Fleet) startWorker(ctx context.Context, i int) error {
 	if i/f.o.Ranks == f.o.Instances {
 		o.Instance = f.o.Idle
 	}
-	o.Rank = int64(i % f.o.Ranks)
+	o.Rank, o.Ranks = int64(i%f.o.Ranks), f.o.Ranks
 	e := f.endpoints[i%len(f.endpoints)]
 	o.Pull, o.Reply = e.Pull, e.Reply
 	if f.o.Failover { // A replica advertises its own heartbeat port, but also accepts heartbeats on its reply port.

@@ -22,6 +22,8 @@ const (
 type Options struct {
 	Instance string
 	Rank     int64
+	// Ranks is the number of ranks that the worker reports for its engine. With 0, it reports none.
+	Ranks int
 	// Pull and Reply are the controller's sockets, host:port.
 	Pull, Reply string
 	// heartbeatAddr, if set, replaces the address that the controller advertises for heartbeats.

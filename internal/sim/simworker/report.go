@@ -3,6 +3,8 @@ package simworker
 import (
 	"encoding/json"
 	"maps"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
@@ -49,6 +51,13 @@ func (w *Worker) serve(promptTokens int, keys []lmcache.Key) int {
 		Requests: 1, LMCache: uint64(cached), Computed: uint64(promptTokens - cached), Evicted: uint64(evicted),
 	})
 	w.mu.Unlock()
+	if w.opts.Rank == 0 && w.opts.Plugin >= pluginwire.Current {
+		for i, key := range keys[held:] {
+			tokens := min(w.opts.ChunkSize, promptTokens-cached-i*w.opts.ChunkSize)
+			w.send.addToSample(pluginwire.SampledChunk{Key: uint64(key), Tokens: uint32(max(tokens, 0)),
+				IsLost: i*w.opts.ChunkSize < evicted})
+		}
+	}
 	return w.StoreKeys(LocalCPU, keys)
 }
 
@@ -63,6 +72,12 @@ func (w *Worker) report() string {
 	}
 	report := pluginwire.Report{Run: uint64(w.started.UnixNano()), UptimeMs: time.Since(w.started).Milliseconds(),
 		Events: w.send.nextNumbers(), ChunkSize: w.opts.ChunkSize, ProbeKey: uint64(w.Chunks(probe)[0])}
+	if w.opts.Plugin >= pluginwire.Current {
+		report.Kind = "simulated"
+		for rank := range int64(w.opts.Ranks) {
+			report.Ranks = append(report.Ranks, rank)
+		}
+	}
 	if w.opts.Rank == 0 {
 		w.mu.Lock()
 		report.Usage = new(w.usage)
@@ -73,6 +88,24 @@ func (w *Worker) report() string {
 	}
 	text, _ := json.Marshal(report) // It has only numbers and strings.
 	return string(text)
+}
+
+// addToSample adds a computed chunk to the next batch of events. Unlike the plugin, it leaves none out.
+func (s *sender) addToSample(c pluginwire.SampledChunk) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.sample = append(s.sample, c)
+}
+
+// takeSample returns the sample for a new batch. The caller holds mu.
+func (s *sender) takeSample() string {
+	var text strings.Builder
+	n := min(len(s.sample), pluginwire.MaxSampledChunks)
+	for _, c := range s.sample[:n] {
+		text.WriteString(c.String())
+	}
+	s.sample = slices.Delete(s.sample, 0, n)
+	return text.String()
 }
 
 // nextNumbers returns the sequence number of each location's next event.

@@ -10,6 +10,7 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/internal/lmcache"
+	"github.com/kvctrl/kvctrl/internal/lmcache/pluginwire"
 )
 
 // maxParts is how many messages LMCache's worker puts into one ZeroMQ message.
@@ -36,6 +37,7 @@ type sender struct {
 	closed  bool
 	lose    int // how many of the next messages are not sent
 	sent    SentStats
+	sample  []pluginwire.SampledChunk
 
 	wake chan struct{} // capacity 1
 	next map[string]int64
@@ -186,7 +188,8 @@ func (s *sender) take() (parts [][]byte, more bool) {
 		}
 		b := open[q.location]
 		if b == nil {
-			b = &lmcache.BatchedKVOperationMsg{InstanceID: s.instance, WorkerID: s.rank, Location: q.location}
+			b = &lmcache.BatchedKVOperationMsg{InstanceID: s.instance, WorkerID: s.rank, Location: q.location,
+				Sample: s.takeSample()}
 			open[q.location] = b
 			order = append(order, b)
 		}

@@ -11,6 +11,10 @@ type EngineTokens struct {
 	// Evicted and Cleared are the parts of Computed that the engine once held, and lost to an eviction or a command.
 	Evicted uint64 `json:"evicted"`
 	Cleared uint64 `json:"cleared"`
+	// Recomputed estimates the part of Computed that another engine held. It covers only the Compared prompt tokens,
+	// which are those of the engines that send samples.
+	Recomputed uint64 `json:"recomputed"`
+	Compared   uint64 `json:"compared"`
 }
 
 // EngineRates are the shares of the prompt tokens, from 0 to 1. They are nil if there were no requests.
@@ -21,6 +25,8 @@ type EngineRates struct {
 	Peer    *float64 `json:"peer"`
 	Evicted *float64 `json:"evicted"`
 	Cleared *float64 `json:"cleared"`
+	// Recomputed is also nil if no tokens were compared.
+	Recomputed *float64 `json:"recomputed"`
 }
 
 // Rates returns the rates of the counts.
@@ -30,6 +36,7 @@ func (t EngineTokens) Rates() EngineRates {
 	return EngineRates{
 		Served: ratio(served, prompt), VLLM: ratio(t.VLLM, prompt), LMCache: ratio(t.LMCache, prompt),
 		Peer: ratio(t.Peer, prompt), Evicted: ratio(t.Evicted, prompt), Cleared: ratio(t.Cleared, prompt),
+		Recomputed: ratio(t.Recomputed, t.Compared),
 	}
 }
 

@@ -64,10 +64,17 @@ func (t Tokens) Since(earlier Tokens) (increase Tokens, ok bool) {
 
 // Rates are fractions from 0 to 1. A rate is nil if it is unknown, or if there was nothing to measure.
 type Rates struct {
-	Served          *float64 `json:"served"`
-	L1              *float64 `json:"l1"`
-	L2              *float64 `json:"l2"`
-	WithGPU         *float64 `json:"with_gpu"`
+	// These are shares of whole prompts, like EngineRates. WithGPU is the sum of the next two, and what users know as
+	// the served hit rate.
+	WithGPU    *float64 `json:"with_gpu"`
+	VLLM       *float64 `json:"vllm"`
+	LMCache    *float64 `json:"lmcache"`
+	Recomputed *float64 `json:"recomputed"`
+	// Served and its parts are shares of the requested tokens.
+	Served *float64 `json:"served"`
+	L1     *float64 `json:"l1"`
+	L2     *float64 `json:"l2"`
+	// RecomputedShare is a share of the computed tokens.
 	RecomputedShare *float64 `json:"recomputed_share"`
 }
 
@@ -77,6 +84,13 @@ func (t Tokens) Rates() Rates {
 		Served:          ratio(t.Hit, t.Requested),
 		WithGPU:         ratio(t.PromptHit, t.Prompt),
 		RecomputedShare: ratio(t.Recomputed, t.Computed),
+	}
+	if t.Requested > 0 || t.PromptHit > 0 {
+		fromServers := min(t.Hit, t.PromptHit)
+		rates.VLLM, rates.LMCache = ratio(t.PromptHit-fromServers, t.Prompt), ratio(fromServers, t.Prompt)
+	}
+	if t.Computed > 0 {
+		rates.Recomputed = ratio(t.Recomputed, t.Prompt)
 	}
 	if t.HitL1+t.HitL2 == t.Hit {
 		rates.L1 = ratio(t.HitL1, t.Requested)
@@ -109,6 +123,8 @@ type Report struct {
 	Stale bool `json:"stale"`
 	// LastMinute is for charts, which need a shorter period than Window.
 	LastMinute Rates `json:"-"`
+	// Drop is nil unless the served hit rate has dropped.
+	Drop *Drop `json:"-"`
 	// Activity has the figures of each MP server.
 	Activity Activity `json:"-"`
 	// FailingStores holds the MP servers whose L2 stores fail, by ID. The same scrapes reveal them.

@@ -49,6 +49,7 @@ REPAIRS = (
     Repair(ENGINE, "Not a bug: the worker reports its hit rate, its events and its hashes",
            Extend("worker.HeartbeatMsg", kvctrl_report=""),
            Extend("worker.DeRegisterMsg", kvctrl_report=""),
+           Extend("event_sender.BatchedKVOperationMsg", kvctrl_sample=""),
            Wrap("LMCacheWorker._send_heartbeat_msg", "_reports._message.send"),
            Wrap("LMCacheWorker.put_msg", "_reports._message.send"),
            Wrap("BatchedMessageSender._start_background_thread", "_reports._message.start_sender"),

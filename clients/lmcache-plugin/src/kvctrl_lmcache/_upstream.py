@@ -69,6 +69,7 @@ NAMES = {
     "ZmqRouterServerTransport": f"{_IN_PROCESS}.rpc.zmq_transport:ZmqRouterServerTransport",
     "NixlAgentWrapper": f"{_IN_PROCESS}.transfer_channel.nixl_channel:NixlAgentWrapper",
     "NixlChannel": f"{_IN_PROCESS}.transfer_channel.nixl_channel:NixlChannel",
+    "event_sender": f"{_BACKENDS}.batched_message_sender:",
     "BatchedMessageSender": f"{_BACKENDS}.batched_message_sender:BatchedMessageSender",
     "CreateSerde": f"{_BACKENDS}.naive_serde:CreateSerde",
     "cpu_backend": f"{_BACKENDS}.local_cpu_backend:",

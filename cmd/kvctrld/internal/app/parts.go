@@ -269,7 +269,7 @@ func (p *process) addController() error {
 		Members: p.node, Registry: p.state.Registry, IsCurrent: func() bool { return p.node.Ready() == nil },
 		EventConnections: func() int { return workers.EventConnections() },
 	})
-	options.OnReport = collector.Receive
+	options.OnReport, options.OnSample = collector.Receive, collector.ReceiveSample
 	workers = ingest.New(options)
 	p.closers = append(p.closers, func() { workers.Close() })
 	restOptions := p.restOptions()

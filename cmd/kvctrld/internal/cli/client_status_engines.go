@@ -37,6 +37,9 @@ func printEngineHitRate(w io.Writer, status replica.Status) {
 		text = fmt.Sprintf("%s (vLLM %s, LMCache %s, peers %s)",
 			formatRate(report.Served), formatRate(report.VLLM), formatRate(report.LMCache), formatRate(report.Peer))
 	}
+	if report.Recomputed != nil {
+		text += "; recomputed share " + formatRate(report.Recomputed)
+	}
 	if report.Evicted != nil && report.EvictionAge != nil {
 		text += fmt.Sprintf("; %s lost to evictions, after %s unused", formatRate(report.Evicted),
 			formatEvictionAge(report.EvictionAge))
@@ -69,16 +72,16 @@ func (c *clientCommand) printEngineHitRates(w io.Writer, status replica.Status) 
 		return cmp.Compare(rank(a.HitRate), rank(b.HitRate))
 	})
 	row(w)
-	row(w, "ENGINE", "SERVED", "VLLM", "LMCACHE", "PEERS", "LOST TO EVICTIONS", "EVICTION AGE")
+	row(w, "ENGINE", "SERVED", "VLLM", "LMCACHE", "PEERS", "RECOMPUTED", "LOST TO EVICTIONS", "EVICTION AGE")
 	for _, e := range engines[:min(len(engines), maxStatusEngines)] {
 		switch f := e.HitRate; {
 		case f == nil:
-			row(w, e.Instance, "unknown", "-", "-", "-", "-", "-")
+			row(w, e.Instance, "unknown", "-", "-", "-", "-", "-", "-")
 		case f.Served == nil:
-			row(w, e.Instance, "no requests", "-", "-", "-", "-", formatEvictionAge(f.EvictionAge))
+			row(w, e.Instance, "no requests", "-", "-", "-", "-", "-", formatEvictionAge(f.EvictionAge))
 		default:
 			row(w, e.Instance, formatRate(f.Served), formatRate(f.VLLM), formatRate(f.LMCache), formatRate(f.Peer),
-				formatRate(f.Evicted), formatEvictionAge(f.EvictionAge))
+				formatRate(f.Recomputed), formatRate(f.Evicted), formatEvictionAge(f.EvictionAge))
 		}
 	}
 	if more := len(engines) - maxStatusEngines; more > 0 {

@@ -10,6 +10,8 @@ import (
 
 func TestStatus_PrintsEngineHitRate(t *testing.T) {
 	busy := hitrate.EngineTokens{VLLM: 201, LMCache: 500, Peer: 34, Computed: 265, Evicted: 120}.Rates()
+	compared := busy
+	compared.Recomputed = new(0.012)
 	for _, tt := range []struct {
 		report hitrate.EngineReport
 		want   string
@@ -27,10 +29,10 @@ func TestStatus_PrintsEngineHitRate(t *testing.T) {
 		},
 		{
 			report: hitrate.EngineReport{
-				EngineFigures: hitrate.EngineFigures{EngineRates: busy, EvictionAge: new(44.8)}, Measured: 2,
+				EngineFigures: hitrate.EngineFigures{EngineRates: compared, EvictionAge: new(44.8)}, Measured: 2,
 			},
-			want: " (last 5 min): 73.5% (vLLM 20.1%, LMCache 50.0%, peers 3.4%); 12.0% lost to evictions, after 45 s " +
-				"unused",
+			want: " (last 5 min): 73.5% (vLLM 20.1%, LMCache 50.0%, peers 3.4%); recomputed share 1.2%; 12.0% lost " +
+				"to evictions, after 45 s unused",
 		},
 	} {
 		tt.report.WindowSeconds = 300

@@ -15,8 +15,8 @@ import (
 // maxStatusModels is the number of models whose hit rates status --verbose prints. The JSON output has all of them.
 const maxStatusModels = 5
 
-// printHitRate prints the served hit rate and the recomputed share of the MP servers. Unless verbose is set, they
-// share one line.
+// printHitRate prints the served hit rate and the recomputed share of the MP servers, and with verbose, those of
+// each model.
 func printHitRate(w io.Writer, status replica.Status, verbose bool) {
 	report := status.HitRate
 	switch {
@@ -29,12 +29,7 @@ func printHitRate(w io.Writer, status replica.Status, verbose bool) {
 		rowf(w, "Served hit rate: unknown, because %s has no recent figures from the leader", status.NodeID)
 		return
 	}
-	period := fmt.Sprintf("last %d min", report.WindowSeconds/60)
-	served := describeServed(report)
-	if share := report.RecomputedShare; share != nil && !verbose {
-		served += "; recomputed share " + formatRate(share)
-	}
-	rowf(w, "Served hit rate (%s): %s", period, served)
+	rowf(w, "Served hit rate (last %d min): %s", report.WindowSeconds/60, describeServed(report))
 	if coverage := report.Servers; coverage.Failed > 0 {
 		example := ""
 		if len(coverage.Errors) > 0 {
@@ -43,17 +38,8 @@ func printHitRate(w io.Writer, status replica.Status, verbose bool) {
 		rowf(w, "    cannot scrape %d of %s%s", coverage.Failed,
 			plural.Count(coverage.Failed+coverage.Scraped, "MP server"), example)
 	}
-	if !verbose {
-		return
-	}
-	printModelHitRates(w, report.Models)
-	if share := report.RecomputedShare; share != nil {
-		rowf(w, "Recomputed share (%s): %s of newly computed tokens were cached on another server",
-			period, formatRate(share))
-	} else if report.Servers.Off || report.Servers.Failed > 0 { // Without counters, a load looks like a computation.
-		rowf(w, "Recomputed share (%s): unknown", period)
-	} else {
-		rowf(w, "Recomputed share (%s): unknown, no computed tokens were seen", period)
+	if verbose {
+		printModelHitRates(w, report.Models)
 	}
 }
 
@@ -61,28 +47,52 @@ func printHitRate(w io.Writer, status replica.Status, verbose bool) {
 func describeServed(report *hitrate.Report) string {
 	var text string
 	switch {
-	case report.Served != nil:
-		text = formatRate(report.Served)
+	case report.WithGPU != nil || report.Served != nil:
+		return describeRates(report.Rates)
 	case report.Servers.Off:
-		return "not measured, because the leader runs with --scrape-servers=false"
+		text = "not measured, because the leader runs with --scrape-servers=false"
 	case report.Servers.Scraped == 0:
-		return "unknown"
+		text = "unknown"
 	default:
 		text = "no lookups"
 	}
-	if report.L1 != nil {
-		text += fmt.Sprintf(" (L1 %s, L2 and peers %s)", formatRate(report.L1), formatRate(report.L2))
+	return text + describeRecomputed(report.Rates)
+}
+
+// describeRates gives shares of whole prompts, unless the servers do not count those.
+func describeRates(r hitrate.Rates) string {
+	text := formatRate(r.WithGPU)
+	switch {
+	case r.WithGPU == nil:
+		text = formatRate(r.Served) + " of the tokens that vLLM lacked"
+		if r.L1 != nil {
+			text += fmt.Sprintf(" (L1 %s, L2 and peers %s)", formatRate(r.L1), formatRate(r.L2))
+		}
+	case r.VLLM == nil:
+	case r.L1 == nil || *r.Served == 0:
+		text += fmt.Sprintf(" (vLLM %s, LMCache %s)", formatRate(r.VLLM), formatRate(r.LMCache))
+	default:
+		scale := *r.LMCache / *r.Served
+		text += fmt.Sprintf(" (vLLM %s, L1 %s, L2 and peers %s)", formatRate(r.VLLM), formatRate(new(*r.L1*scale)),
+			formatRate(new(*r.L2*scale)))
 	}
-	if report.WithGPU != nil {
-		text += fmt.Sprintf("; %s including GPU caches", formatRate(report.WithGPU))
+	return text + describeRecomputed(r)
+}
+
+func describeRecomputed(r hitrate.Rates) string {
+	switch {
+	case r.Recomputed != nil:
+		return "; recomputed share " + formatRate(r.Recomputed)
+	case r.RecomputedShare != nil:
+		return "; another server held " + formatRate(r.RecomputedShare) + " of the computed tokens"
 	}
-	return text
+	return ""
 }
 
 // printModelHitRates prints a line for each of the busiest models, if more than one has been used recently.
 func printModelHitRates(w io.Writer, models map[string]hitrate.Figures) {
 	names := slices.DeleteFunc(slices.Sorted(maps.Keys(models)), func(name string) bool {
-		return models[name].Served == nil
+		return models[name].Served == nil && models[name].WithGPU == nil
 	})
 	if len(names) < 2 {
 		return
@@ -91,9 +101,7 @@ func printModelHitRates(w io.Writer, models map[string]hitrate.Figures) {
 		return cmp.Compare(models[b].Total.Requested, models[a].Total.Requested)
 	})
 	for _, name := range names[:min(len(names), maxStatusModels)] {
-		m := models[name]
-		rowf(w, "    %s: %s (L1 %s, L2 and peers %s), recomputed share %s", name,
-			formatRate(m.Served), formatRate(m.L1), formatRate(m.L2), formatRate(m.RecomputedShare))
+		rowf(w, "    %s: %s", name, describeRates(models[name].Rates))
 	}
 	if more := len(names) - maxStatusModels; more > 0 {
 		rowf(w, "    and %d more; see --json", more)

@@ -13,9 +13,9 @@ func TestStatus_PrintsHitRate(t *testing.T) {
 		return hitrate.Figures{Rates: tokens.Rates(), Total: tokens}
 	}
 	busy := hitrate.Tokens{
-		Requested: 1000, Hit: 621, HitL1: 550, HitL2: 71, // served: 62.1%, of which 55.0% from L1 and 7.1% from L2
-		Prompt: 2000, PromptHit: 1621, // including GPU caches: 81.0%
-		Computed: 500, Recomputed: 6, // recomputed share: 1.2%
+		Requested: 1000, Hit: 620, HitL1: 540, HitL2: 80,
+		Prompt: 2000, PromptHit: 1620, // whole prompts: 81.0%
+		Computed: 300, Recomputed: 6,
 	}
 	refused := hitrate.Coverage{Failed: 2, Errors: []hitrate.ScrapeError{{Server: "mp-0", Error: "connection refused"}}}
 	for _, tt := range []struct {
@@ -32,34 +32,34 @@ func TestStatus_PrintsHitRate(t *testing.T) {
 		{
 			name:   "idle fleet",
 			report: &hitrate.Report{Servers: hitrate.Coverage{Scraped: 2}},
-			want: "Served hit rate (last 5 min): no lookups\n" +
-				"Recomputed share (last 5 min): unknown, no computed tokens were seen\n",
+			want:   "Served hit rate (last 5 min): no lookups\n",
 		},
 		{
 			name:   "failed scrapes",
 			report: &hitrate.Report{Servers: refused},
 			want: "Served hit rate (last 5 min): unknown\n" +
-				"    cannot scrape 2 of 2 MP servers (mp-0: connection refused)\n" +
-				"Recomputed share (last 5 min): unknown\n",
+				"    cannot scrape 2 of 2 MP servers (mp-0: connection refused)\n",
 		},
 		{
 			name:   "scraping disabled",
 			report: &hitrate.Report{Servers: hitrate.Coverage{Off: true}},
-			want: "Served hit rate (last 5 min): not measured, because the leader runs with --scrape-servers=false\n" +
-				"Recomputed share (last 5 min): unknown\n",
+			want: "Served hit rate (last 5 min): not measured, because the leader runs with " +
+				"--scrape-servers=false\n",
 		},
 		{
 			name: "busiest model first, and no unused model",
 			report: &hitrate.Report{
 				Figures: figures(busy),
 				Models: map[string]hitrate.Figures{
-					"a": figures(hitrate.Tokens{Requested: 1}), "b": figures(busy), "c": {},
+					"a": figures(hitrate.Tokens{Requested: 1, Computed: 500, Recomputed: 6}),
+					"b": figures(busy), "c": {},
 				},
 			},
-			want: "Served hit rate (last 5 min): 62.1% (L1 55.0%, L2 and peers 7.1%); 81.0% including GPU caches\n" +
-				"    b: 62.1% (L1 55.0%, L2 and peers 7.1%), recomputed share 1.2%\n" +
-				"    a: 0.0% (L1 0.0%, L2 and peers 0.0%), recomputed share unknown\n" +
-				"Recomputed share (last 5 min): 1.2% of newly computed tokens were cached on another server\n",
+			want: "Served hit rate (last 5 min): 81.0% (vLLM 50.0%, L1 27.0%, L2 and peers 4.0%); " +
+				"recomputed share 0.3%\n" +
+				"    b: 81.0% (vLLM 50.0%, L1 27.0%, L2 and peers 4.0%); recomputed share 0.3%\n" +
+				"    a: 0.0% of the tokens that vLLM lacked (L1 0.0%, L2 and peers 0.0%); " +
+				"another server held 1.2% of the computed tokens\n",
 		},
 	} {
 		if tt.report != nil {

@@ -135,7 +135,7 @@ func TestStatus_FitsInTenLinesAndShowsRunningJobs(t *testing.T) {
 			`"nodes":[{"node_id":"n1"},{"node_id":"n2"},{"node_id":"n3"}],"servers":4,"chunk_size":256,"workers":2,` +
 			`"hash":{"mode":"auto"},"prefix_store":{"cached_chunks":1},` +
 			`"routing":{"vllm_engines":{},"pod_map":{},"kv_events":{}},` +
-			`"hit_rate":{"served":0.5,"recomputed_share":0.1}}`
+			`"hit_rate":{"with_gpu":0.5,"recomputed":0.1}}`
 		drain = `{"event_id":"D","kind":"drain","source":{"instance_id":"mp-0"},"num_tokens":2048}`
 		warm  = `{"event_id":"W","kind":"warm","source":{"instance_id":"mp-1"}}`
 		purge = `{"event_id":"P","kind":"purge","num_tokens":7}`

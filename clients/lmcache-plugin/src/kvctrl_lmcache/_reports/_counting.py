@@ -24,6 +24,9 @@ def update_state_after_alloc(original: Callable[..., None], connector: Connector
     """If vLLM has several connectors, the number is 0 for all but the one that loads."""
     if num_external_tokens:
         request.kvctrl_has_hit = True
+    if connector.config.enable_pd and connector.config.pd_role != "sender" and "disagg_spec" not in (request.kv_transfer_params or {}):
+        found = connector.load_specs.get(request.request_id)
+        request.kvctrl_is_prefilled = found is not None and found.lmcache_cached_tokens > 0  # even if vLLM has it all
     original(connector, request, num_external_tokens)
 
 
@@ -38,7 +41,9 @@ def build_connector_meta(original: Callable[..., StepMetadata], connector: Conne
         if request is None or request.num_preemptions or (stats := request.prefill_stats) is None:
             continue
         loaded = stats.num_external_cached_tokens if getattr(request, "kvctrl_has_hit", False) else 0
-        if stats.num_external_cached_tokens > loaded and (request.kv_transfer_params or {}).get("remote_engine_id"):
+        is_from_other_connector = stats.num_external_cached_tokens > loaded and (request.kv_transfer_params or {}).get("remote_engine_id")
+        if is_from_other_connector or getattr(request, "kvctrl_is_prefilled", False):
+            metadata.kvctrl_is_decoder = True
             continue  # A prefiller has sent this prompt, and counted it.
         metadata.kvctrl_prompts.append((new.req_id, stats.num_prompt_tokens, stats.num_cached_tokens - loaded, loaded))
     return metadata
@@ -46,7 +51,9 @@ def build_connector_meta(original: Callable[..., StepMetadata], connector: Conne
 
 def start_load_kv(original: Callable[..., None], connector: Connector, *args: object, **kwargs: object) -> None:
     if (engine := connector.lmcache_engine) and (usage := usage_of(engine.lmcache_worker)):
-        for prompt in vars(connector._parent._get_connector_metadata()).pop("kvctrl_prompts", ()):
+        step = vars(connector._parent._get_connector_metadata())
+        usage.is_decoder = usage.is_decoder or "kvctrl_is_decoder" in step or connector.kv_role == "kv_consumer"
+        for prompt in step.pop("kvctrl_prompts", ()):
             usage.serve(Prompt(*prompt))
     original(connector, *args, **kwargs)
 

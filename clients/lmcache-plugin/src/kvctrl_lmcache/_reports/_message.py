@@ -1,4 +1,7 @@
-"""Adds a report to a worker's heartbeats and to its deregistration. pluginwire.Report in kvctrl describes its fields."""
+"""Adds a report to a worker's heartbeats and to its deregistration, and a sample to its events.
+
+pluginwire.Report in kvctrl describes the fields of a report.
+"""
 
 import json
 import logging
@@ -12,9 +15,13 @@ from weakref import WeakKeyDictionary
 from .._cache import _directories
 from .._lmcache import Engine, EventSender, Worker
 from .._restarts import _keeper, _setting
+from .._sharing import _weights
 from . import _counting
 
 T = TypeVar("T")
+
+# With these settings, the first rank does not see the chunks of a prompt.
+WITHOUT_LOOKUPS = "enable_blending", "enable_scheduler_bypass_lookup", "external_lookup_client"
 
 _logger = logging.getLogger(__package__)
 
@@ -44,6 +51,8 @@ def send(original: Callable[..., T], worker: Worker, message: Any) -> T:
             message.kvctrl_report = json.dumps(_report(worker), separators=(",", ":"))
         except Exception:  # The message matters more.
             _logger.exception("kvctrl-lmcache cannot report this engine's hit rate")
+    elif hasattr(message, "kvctrl_sample") and (usage := _counting.usage_of(worker)):
+        message.kvctrl_sample = usage.take_sample()
     return original(worker, message)
 
 
@@ -55,9 +64,21 @@ def _report(worker: Worker) -> dict[str, object]:
         "uptime_ms": round(1000 * (time.monotonic() - run.started)),
         "events": {sender.location: sender.sequence_number for sender in run.senders},
         "usage": usage.totals() if usage and engine.metadata.engine_id is not None else None,  # Only vLLM sets it.
+        "kind": _kind(engine, usage.is_decoder) if usage else "",
+        "ranks": engine.config.get_lmcache_worker_ids(engine.metadata.use_mla, engine.metadata.world_size),
         **_probe(engine),
         **_describe_disk(engine),
     }
+
+
+def _kind(engine: Engine, is_decoder: bool) -> str:
+    """Returns the same text for engines that could serve each other's requests from their chunks, or "" if that is unknown."""
+    cpu = engine.storage_manager and engine.storage_manager.local_cpu_backend
+    if cpu is None or any(getattr(engine.config, name) for name in WITHOUT_LOOKUPS):
+        return ""
+    identity = _weights.of(cpu).identity
+    parts = [engine.metadata.model_name, identity.settings, identity.further_settings, identity.checksum, is_decoder]
+    return _weights.digest(parts) if identity.checksum else ""
 
 
 def _describe_disk(engine: Engine) -> dict[str, object]:

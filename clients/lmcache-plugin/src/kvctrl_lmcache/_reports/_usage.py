@@ -6,10 +6,13 @@ chunks that the engine has lost.
 
 import threading
 import time
+from array import array
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
+
+from ._sample import Computed, Sample
 
 EVICTED, CLEARED = "evicted", "cleared"
 MAX_LOST_CHUNKS = 100_000  # They take 14 MB, and stand for terabytes of KV cache.
@@ -42,6 +45,8 @@ class _Lookup:
     from_peer: Sequence[int] = ()
     lost: Sequence[int] = ()
     cause: str = EVICTED
+    found: int = 0
+    missing: Sequence[int] = ()  # the chunks from that position on
 
 
 class Usage:
@@ -54,11 +59,17 @@ class Usage:
         self._held: dict[int, _Chunk] = {}
         self._lost: OrderedDict[int, str] = OrderedDict()  # with the cause
         self._lookups: OrderedDict[str, _Lookup] = OrderedDict()  # by request
+        self._sample = Sample()
+        self.is_decoder = False
 
     def totals(self) -> dict[str, int]:
         """Returns the fields of pluginwire.Usage that are not 0."""
         with self._lock:
             return dict(+self._totals)
+
+    def take_sample(self) -> str:
+        with self._lock:
+            return self._sample.take()
 
     def admit(self, chunk: int, location: str) -> None:
         with self._lock:
@@ -96,8 +107,9 @@ class Usage:
             cause, end = self._lost.get(chunks[found]) if found < len(chunks) else None, found
             while cause and end < len(chunks) and (chunks[end] in self._lost or chunks[end] in self._held):
                 end += 1  # A chunk that is still held is useless without its predecessor.
-            if from_peer or cause:
-                _remember(self._lookups, request, _Lookup(list(from_peer), range(found, end), cause or EVICTED), MAX_LOOKUPS)
+            if from_peer or found < len(chunks):
+                missing = array("Q", (chunk % 2**64 for chunk in chunks[found:]))
+                _remember(self._lookups, request, _Lookup(list(from_peer), range(found, end), cause or EVICTED, found, missing), MAX_LOOKUPS)
 
     def serve(self, prompt: Prompt) -> None:
         cached = prompt.in_vllm + prompt.loaded
@@ -106,6 +118,13 @@ class Usage:
             from_peer = self._count_tokens(lookup.from_peer, prompt.in_vllm, cached)
             self._totals.update(requests=1, vllm=prompt.in_vllm, lmcache=prompt.loaded - from_peer, peer=from_peer, computed=prompt.length - cached)
             self._totals[lookup.cause] += self._count_tokens(lookup.lost, cached, prompt.length)
+            self._sample.add(self._list_computed(lookup, cached, prompt.length))
+
+    def _list_computed(self, lookup: _Lookup, cached: int, length: int) -> Iterator[Computed]:
+        size = self._chunk_size
+        for position, chunk in enumerate(lookup.missing, lookup.found):
+            if (tokens := min((position + 1) * size, length) - max(position * size, cached)) > 0:
+                yield Computed(chunk, tokens, position in lookup.lost)
 
     def _count_tokens(self, positions: Iterable[int], start: int, end: int) -> int:
         """Returns how many tokens of these chunks lie between start and end."""

@@ -10,23 +10,24 @@ import {markList} from "./marks.js";
 const line = name => all => all[name] ?? [];
 
 export const servedChart = {
-  title: "Served hit rate", hint: "Tokens that the MP servers found", format: rate, max: () => 1,
+  title: "Served hit rate", hint: "Prompt tokens that were not computed", format: rate, max: () => 1,
+  lines: {"all caches": line("prompt_hit_rate"), "vLLM alone": line("served_vllm_hit_rate")}, idle: "No requests",
+};
+
+export const serverHitChart = {
+  title: "Hit rate", hint: "Requested tokens that this server found", format: rate, max: () => 1,
   lines: {"all tiers": line("served_hit_rate"), "L1": line("served_l1_hit_rate")}, idle: "No lookups by engines",
 };
 
-export const engineServedChart = {
-  title: "Served hit rate", hint: "Prompt tokens that were not computed", format: rate, max: () => 1,
-  lines: {"all caches": line("served_hit_rate"), "vLLM alone": line("served_vllm_hit_rate")}, idle: "No requests",
-};
 export const requestedChart = {
   title: "Requested tokens", hint: "Per second, by the server's engines", format: compact,
   lines: {requested: line("requested_tokens_per_second")},
 };
 
 export const recomputedChart = {
-  title: "Recomputed share", hint: "Computed tokens that another server held", format: rate,
+  title: "Recomputed share", hint: "Prompt tokens that were cached elsewhere, but computed", format: rate,
   max: high => Math.min(Math.max(high * 1.15, 0.1), 1),
-  lines: {recomputed: line("recomputed_share")}, idle: "Nothing computed",
+  lines: {recomputed: line("prompt_recomputed_share")}, idle: "Not measured",
 };
 
 export const predictedChart = {

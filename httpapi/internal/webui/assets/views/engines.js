@@ -63,7 +63,8 @@ function hitRateCard(figures) {
   const age = figures.eviction_age_seconds;
   return card(title, null, facts(
     ["All caches", rate(figures.served)], ["vLLM", rate(figures.vllm)], ["LMCache", rate(figures.lmcache)],
-    ["Peers", rate(figures.peer)], ["Lost to evictions", rate(figures.evicted)],
+    ["Peers", rate(figures.peer)], ["Recomputed", rate(figures.recomputed)],
+    ["Lost to evictions", rate(figures.evicted)],
     ["Eviction age", isKnown(age) ? `${duration(age)} after the last use` : "no evictions"]));
 }
 

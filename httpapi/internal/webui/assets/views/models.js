@@ -6,18 +6,22 @@ import {banner, dim, emptyState, meter, tiles} from "../components/widgets.js";
 import {getPages} from "../lib/api.js";
 import {el} from "../lib/dom.js";
 import {bytes, isKnown, number, plural, rate, unknown} from "../lib/format.js";
-import {servedTile} from "./overview.js";
+import {servedRate, servedTile} from "./overview.js";
 
-const rateColumn = (id, label) => ({id, label, numeric: true, value: m => m[id], cell: m => rate(m[id])});
+// tierShare returns the share of the prompt tokens that a tier has served. The API relates it to the requested ones.
+const tierShare = (rates, tier) =>
+  isKnown(rates?.lmcache) && isKnown(rates[tier]) ? rates.served && rates[tier] * rates.lmcache / rates.served : null;
+
+const rateColumn = (id, label, value = m => m[id]) => ({id, label, numeric: true, value, cell: m => rate(value(m))});
 
 const columns = [
   {id: "name", label: "Model", wide: true, value: m => m.name},
-  {id: "served", label: "Served hit rate", descending: true, value: m => m.served,
-    cell: m => isKnown(m.served) ? meter(m.served, rate(m.served)) : dim(unknown)},
-  rateColumn("l1", "L1"),
-  rateColumn("l2", "L2 and peers"),
-  rateColumn("with_gpu", "With GPU caches"),
-  rateColumn("recomputed_share", "Recomputed"),
+  {id: "served", label: "Served hit rate", descending: true, value: servedRate,
+    cell: m => isKnown(servedRate(m)) ? meter(servedRate(m), rate(servedRate(m))) : dim(unknown)},
+  rateColumn("vllm", "vLLM"),
+  rateColumn("l1", "L1", m => tierShare(m, "l1")),
+  rateColumn("l2", "L2 and peers", m => tierShare(m, "l2")),
+  rateColumn("recomputed", "Recomputed"),
   {id: "cached", label: "Cached", hint: "All copies in all tiers", numeric: true, value: m => m.bytes,
     cell: m => bytes(m.bytes)},
   {id: "tenants", label: "Tenants", numeric: true, value: m => m.salts.size, cell: m => number(m.salts.size)},
@@ -52,9 +56,9 @@ export const models = {
   render: ({data, status: {hit_rate: report}}) => [
     report && scrapeErrors(report.servers),
     tiles({...servedTile(report), target: null},
-      {label: "From L1", value: rate(report?.l1), detail: "of the requested tokens"},
-      {label: "From L2 and peers", value: rate(report?.l2), detail: "of the requested tokens"},
-      {label: "Recomputed share", value: rate(report?.recomputed_share), detail: "of the computed tokens"}),
+      {label: "From L1", value: rate(tierShare(report, "l1")), detail: "of the prompt tokens"},
+      {label: "From L2 and peers", value: rate(tierShare(report, "l2")), detail: "of the prompt tokens"},
+      {label: "Recomputed share", value: rate(report?.recomputed), detail: "of the prompt tokens"}),
     el(Table, {
       label: "Models", noun: "model", columns, rows: modelRows(data.items, report), defaultSort: "-cached",
       keyOf: m => m.name, textOf: m => m.name,

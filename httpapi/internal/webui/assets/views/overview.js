@@ -1,8 +1,8 @@
 // The first screen: fleet totals, what needs attention, and the charts.
 
 import {
-  charts, engineServedChart, eventsChart, latencyChart, lookupsChart, peerHitChart, peerLookupsChart, predictedChart,
-  recomputedChart, servedChart,
+  charts, eventsChart, latencyChart, lookupsChart, peerHitChart, peerLookupsChart, predictedChart, recomputedChart,
+  servedChart,
 } from "../components/charts.js";
 import {icon} from "../components/icons.js";
 import {evictionSummary, operationBadge, operationTarget} from "../components/operation.js";
@@ -21,9 +21,12 @@ const maxNamedEngines = 3;
 const maxModels = 4;
 const maxOperations = 5;
 
+// servedRate covers whole prompts, unless the MP servers do not count those.
+export const servedRate = rates => rates?.with_gpu ?? rates?.served;
+
 // servedTile shows the served hit rate, or why it is unknown.
 export function servedTile(report) {
-  const shown = {label: "Served hit rate", value: rate(report?.served), target: ["models"]};
+  const shown = {label: "Served hit rate", value: rate(servedRate(report)), target: ["models"]};
   if (!report) return {...shown, detail: "not measured yet"};
   if (report.stale) return {...shown, detail: el("span.text-bad", "no recent figures from the leader")};
   const {scraped, failed, off} = report.servers;
@@ -32,9 +35,9 @@ export function servedTile(report) {
     const text = `cannot scrape ${number(failed)} of ${plural(scraped + failed, "server")}`;
     return {...shown, detail: el("span.text-bad", text)};
   }
-  if (!isKnown(report.served)) return {...shown, detail: scraped ? "no lookups by engines" : "no servers to measure"};
-  const withGpu = isKnown(report.with_gpu) && rate(report.with_gpu) !== shown.value;
-  return {...shown, detail: withGpu ? `${rate(report.with_gpu)} with GPU caches` : "last 5 min"};
+  if (isKnown(report.with_gpu)) return {...shown, detail: `${rate(report.lmcache)} from LMCache and peers`};
+  if (isKnown(report.served)) return {...shown, detail: "of the tokens that vLLM lacked"};
+  return {...shown, detail: scraped ? "no lookups by engines" : "no servers to measure"};
 }
 
 // engineServedTile is like servedTile, for in-process engines.
@@ -129,12 +132,13 @@ function attention(problems, outage) {
 
 // busiestModels shows the served hit rates of the models with the most lookups.
 function busiestModels(report) {
-  const models = Object.entries(report?.models ?? {}).filter(([, model]) => isKnown(model.served))
+  const models = Object.entries(report?.models ?? {}).filter(([, model]) => isKnown(servedRate(model)))
     .sort(([, a], [, b]) => b.total_tokens.requested - a.total_tokens.requested);
   const linkText = models.length > maxModels ? `View all ${number(models.length)}` : "Details";
   return models.length > 0 && card("Served hit rate by model", link(linkText, "models"),
-    el("ul.feed", models.slice(0, maxModels).map(([name, {served}]) =>
-      el("li.model-rate", {key: name}, el("span", name), bar(served), el("span", rate(served))))));
+    el("ul.feed", models.slice(0, maxModels).map(([name, model]) =>
+      el("li.model-rate", {key: name}, el("span", name), bar(servedRate(model)),
+        el("span", rate(servedRate(model)))))));
 }
 
 const recentOperations = (operations, evictions) => card("Recent operations", link("View all", "operations"),
@@ -173,7 +177,7 @@ export const overview = {
       : tiles(...engineTiles(status, engines), clusterTile(status)),
     el("div.overview",
       attention(status.problems, describeOutage(status)),
-      charts(status, ...totals ? [servedChart, recomputedChart, predictedChart] : [engineServedChart],
+      charts(status, servedChart, recomputedChart, ...totals ? [predictedChart] : [],
         ...hasPeerLookups() ? [peerHitChart, peerLookupsChart] : [],
         lookupsChart, eventsChart, latencyChart),
       el("div.recent", totals && busiestModels(status.hit_rate),

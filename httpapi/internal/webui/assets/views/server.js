@@ -1,7 +1,7 @@
 // The page of one MP server.
 
 import {serverActions} from "../actions/server.js";
-import {chartGrid, requestedChart, servedChart} from "../components/charts.js";
+import {chartGrid, requestedChart, serverHitChart} from "../components/charts.js";
 import {actionBar} from "../components/dialog.js";
 import {engineColumns, withProblems} from "../components/engine-table.js";
 import {operationBadge, operationResults} from "../components/operation.js";
@@ -48,11 +48,9 @@ const eventsCard = ({contents, details: {stream}}) => card("Cache events", null,
   stream && ["Missing batches", number(stream.missing_batches)],
   stream && ["Dropped events", number(stream.events_dropped)]));
 
-const hitRateChart = {...servedChart, hint: "Tokens that this server found"};
-
 const hitRateTile = ({hit_rate: hitRate, details: {history}}) => ({
-  label: "Served hit rate", value: rate(hitRate),
-  detail: isKnown(hitRate) ? "last 5 min"
+  label: "Hit rate", value: rate(hitRate),
+  detail: isKnown(hitRate) ? "of the requested tokens, last 5 min"
     : isKnown(history?.requested_tokens_per_second.at(-1)) ? "no lookups by engines" : "not measured",
 });
 
@@ -62,7 +60,7 @@ const storageTile = l2 => ({
 });
 
 const serverCharts = (status, id, samples) => chartGrid({
-  status, samples, specs: [hitRateChart, requestedChart], filter: mark => mark.kind === "leader" || mark.subject === id,
+  status, samples, specs: [serverHitChart, requestedChart], filter: mark => mark.kind === "leader" || mark.subject === id,
 });
 
 export const server = {
