@@ -1,4 +1,7 @@
-"""Compares the served hit rate with the sum of vLLM's cached_tokens, and checks the reason that kvctrld status gives for a drop."""
+"""Compares the served hit rate with the sum of vLLM's cached_tokens, and the recomputed share with what the requests imply.
+
+It also checks the reason that kvctrld status gives for a drop.
+"""
 
 import contextlib
 import json
@@ -20,12 +23,13 @@ from real_vllm.outputs import CheckFailed, Engine, eventually, expect, reset_pre
 from real_vllm.peers_fixture import reads_yaml
 from real_vllm.router import start_router
 
-STEPS = "overfill", "new-prompts", "two-ranks"
+STEPS = "overfill", "new-prompts", "two-ranks", "round-robin"
 TURNS = 4
 WINDOW_SECONDS = 300
 SAMPLE_SECONDS = 15  # the resolution of kvctrl's window
 HEARTBEAT_SECONDS = 10
 MAX_ERROR = 0.01
+MAX_RECOMPUTED_ERROR = 0.03
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,7 @@ class Response:
     time: float
     prompt_tokens: int
     cached_tokens: int
+    recomputed_tokens: int
 
 
 def hit_rate(responses: Sequence[Response]) -> float:
@@ -61,11 +66,18 @@ class Fleet:
         self.engines.remove(engine)
         self.fixture.shut_down(engine)
 
-    def send(self, url: str, conversation: Conversation) -> int:
-        """Returns the cached tokens."""
+    def send(self, url: str, conversation: Conversation, held_elsewhere: int = 0) -> int:
+        """Returns the cached tokens. held_elsewhere is the length of the longest part of the prompt that another engine has served."""
         usage = call(f"{url}/v1/chat/completions", conversation.request())["usage"]
-        self.responses.append(Response(time.monotonic(), usage["prompt_tokens"], (usage["prompt_tokens_details"] or {}).get("cached_tokens", 0)))
-        return self.responses[-1].cached_tokens
+        cached: int = (usage["prompt_tokens_details"] or {}).get("cached_tokens", 0)
+        recomputed = max(held_elsewhere // CHUNK_TOKENS * CHUNK_TOKENS - cached, 0)
+        self.responses.append(Response(time.monotonic(), usage["prompt_tokens"], cached, recomputed))
+        return cached
+
+    def wait_for_reports(self) -> None:
+        """An engine's chunks are compared only from its first heartbeat after vLLM has started."""
+        time.sleep(HEARTBEAT_SECONDS)
+        eventually("engines that report", lambda: self.fixture.kvctrld("status")["engine_hit_rate"]["measured_engines"], len(self.engines))
 
     def check_counts(self, when: str) -> Any:
         """Every replica must have the exact totals within a minute. Returns the section of the status."""
@@ -85,6 +97,19 @@ class Fleet:
             raise CheckFailed(f"the served hit rate {when} is {report['served']:.1%}, want {min(rates):.1%} to {max(rates):.1%}")
         print(f"  {when}: kvctrl says {report['served']:.1%}, and vLLM's cached_tokens {min(rates):.1%} to {max(rates):.1%}", flush=True)
         return report
+
+    def check_recomputed(self, when: str) -> None:
+        """Call it after check_counts. It compares the totals, since the window of the rates begins at an uncertain time."""
+        prompt = sum(r.prompt_tokens for r in self.responses)
+        want = sum(r.recomputed_tokens for r in self.responses) / prompt
+
+        def shares() -> list[float]:
+            statuses = [replica.endpoint.request("GET", "/admin/status")[1] for replica in self.fixture.cluster.running()]
+            return [status["engine_hit_rate"]["total_tokens"]["recomputed"] / prompt for status in statuses]
+
+        eventually(f"whether the recomputed share {when} is {want:.1%} on each replica",
+                   lambda: all(abs(share - want) <= MAX_RECOMPUTED_ERROR for share in shares()), True)
+        print(f"  {when}: kvctrl says that {shares()[0]:.1%} were recomputed, and the requests {want:.1%}", flush=True)
 
     def check_drop(self, cause: str | None) -> None:
         lines = self.fixture.cluster.cli("status").stdout.splitlines()
@@ -139,6 +164,10 @@ class ServedTest:
             a, b = fleet.add_engine("large-a"), fleet.add_engine("large-b")
             first, *_ = self._chat(fleet, [a.url, b.url], 8)
             expect("tokens from peers while the chats stay", fleet.check_counts("with 8 chats")["total_tokens"]["peer"] <= CHUNK_TOKENS, True)
+            self._chat(fleet, [a.url, b.url], 7, is_sticky=False)
+            expect("whether peers have served round robin", fleet.check_counts("with round robin")["total_tokens"]["peer"] > 14 * CHUNK_TOKENS, True)
+            fleet.check_recomputed("with reads from peers")
+            fleet.check_drop(None)
             self._pause()
             for number in range(100):
                 fleet.send((a, b)[number % 2].url, Conversation(user_messages=[random_text(self._rng, 5 * CHUNK_TOKENS)]))
@@ -152,6 +181,27 @@ class ServedTest:
             expect("tokens from a peer", after["peer"] - before["total_tokens"]["peer"], cached - CHUNK_TOKENS)  # b has the system prompt.
             expect("whether the peer had the chat", cached >= TURNS * CHUNK_TOKENS, True)
 
+    def round_robin(self) -> None:
+        with self._running("round-robin", self._model, chunks=512) as fleet:
+            a, b = fleet.add_engine("plain-a"), fleet.add_engine("plain-b")
+            fleet.wait_for_reports()
+            with self._routing(fleet) as urls:
+                self._chat(fleet, urls, 16)
+            self._pause()
+            c = fleet.add_engine("plain-c")
+            fleet.wait_for_reports()
+            expect("cached tokens on a new engine", fleet.send(c.url, Conversation(self._system_prompt, user_messages=["Hello."]), CHUNK_TOKENS), 0)
+            self._chat(fleet, [c.url], 2)
+            fleet.check_counts("with a new engine")
+            fleet.check_recomputed("with a new engine")
+            fleet.check_drop(None)
+
+            self._pause()
+            self._chat(fleet, [a.url, b.url, c.url], 40, is_sticky=False)
+            fleet.check_counts("with round robin")
+            fleet.check_recomputed("with round robin")
+            fleet.check_drop("routing")
+
     def two_ranks(self) -> None:
         with self._running("two-ranks", Model(self._launcher.installation.two_rank_model, ranks=2), chunks=32) as fleet:
             engine = fleet.add_engine("ranks")
@@ -164,13 +214,21 @@ class ServedTest:
                    [fleet.responses[-1].prompt_tokens // CHUNK_TOKENS * CHUNK_TOKENS, 0])
             fleet.fixture.check_cluster()
 
-    def _chat(self, fleet: Fleet, urls: Sequence[str], count: int) -> list[Conversation]:
-        """Sends the first turn of each new conversation, then the second turn of each, and so on."""
+    def _chat(self, fleet: Fleet, urls: Sequence[str], count: int, is_sticky: bool = True) -> list[Conversation]:
+        """Sends the first turn of each new conversation, then the second turn of each, and so on.
+
+        Unless is_sticky is set, the URLs take turns, so their number must not divide count.
+        """
         conversations = [Conversation(self._system_prompt) for _ in range(count)]
-        for _ in range(TURNS):
+        lengths = [0] * count  # of the previous turns
+        for turn in range(TURNS):
             for number, conversation in enumerate(conversations):
                 conversation.user_messages.append(random_text(self._rng, CHUNK_TOKENS))
-                fleet.send(urls[number % len(urls)], conversation)
+                if is_sticky:
+                    fleet.send(urls[number % len(urls)], conversation)
+                else:
+                    fleet.send(urls[(turn * count + number) % len(urls)], conversation, held_elsewhere=lengths[number])
+                lengths[number] = fleet.responses[-1].prompt_tokens
         return conversations
 
     @staticmethod
