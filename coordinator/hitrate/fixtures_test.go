@@ -60,6 +60,7 @@ type fixture struct {
 	leader    int       // or noLeader
 	stepDown  func()
 	noScrapes bool
+	silent    string // the ID of a replica that does not respond
 }
 
 func withFixture(t *testing.T, test func(*testing.T, *fixture)) {
@@ -136,8 +137,13 @@ func (f *fixture) OtherMembers() (ids []string) {
 	return ids
 }
 
-func (f *fixture) CallMember(_ context.Context, id, path string, body []byte) ([]byte, error) {
+func (f *fixture) CallMember(ctx context.Context, id, path string, body []byte) ([]byte, error) {
 	f.mu.Lock()
+	if id == f.silent {
+		f.mu.Unlock()
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
 	defer f.mu.Unlock()
 	w := httptest.NewRecorder()
 	f.meters[id[0]-'0'].PeerHandler().ServeHTTP(w, httptest.NewRequest("POST", path, bytes.NewReader(body)))

@@ -117,7 +117,7 @@ func (l *ledger) record(server string, r reading) {
 	}
 	if recent {
 		l.noteIncrease(server, increase, uptime)
-		l.noteRequests(server, r.lookups-min(last.Lookups, r.lookups), increase)
+		l.noteRequests(server, last.lookupsUntil(r), increase)
 	} else {
 		l.noteIncrease(server, nil, new(time.Duration)) // The server's history resumes from here.
 	}
@@ -134,6 +134,17 @@ func (l *ledger) isInWindow(server string) bool {
 		return true
 	}
 	return l.Round-l.Servers[server].Round < uint64(max(len(l.Recent)-1, 2))
+}
+
+// lookupsUntil returns the lookups from s to a later reading, or 0 if s has tokens without their lookups, as from a
+// leader of 0.17.
+func (s serverReading) lookupsUntil(r reading) uint64 {
+	for _, tokens := range s.Models {
+		if s.Lookups == 0 && tokens.Prompt > 0 {
+			return 0
+		}
+	}
+	return r.lookups - min(s.Lookups, r.lookups)
 }
 
 // increaseTo returns the increase from s to a later reading. It returns false if the server has restarted.

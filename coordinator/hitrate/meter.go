@@ -60,7 +60,7 @@ type publication struct {
 	ledger  *ledger
 	encoded []byte
 	report  *figures.Report
-	at      time.Time // when this replica got the ledger
+	at      time.Time // when this replica made or got the ledger
 }
 
 // New returns a Meter without figures.
@@ -83,11 +83,11 @@ func (m *Meter) Report() *figures.Report {
 }
 
 // publish makes l the current ledger, unless that is at least as new.
-func (m *Meter) publish(l *ledger, encoded []byte) {
+func (m *Meter) publish(l *ledger, encoded []byte, at time.Time) {
 	m.publishing.Lock()
 	defer m.publishing.Unlock()
 	if l.version().after(m.version()) {
-		m.current.Store(&publication{ledger: l, encoded: encoded, report: l.report(false), at: time.Now()})
+		m.current.Store(&publication{ledger: l, encoded: encoded, report: l.report(false), at: at})
 	}
 }
 
@@ -141,10 +141,11 @@ func (m *Meter) fetchFromAll(ctx context.Context) bool {
 // distribute sends a leader's next ledger to the other replicas before it publishes it, so that the leader exports
 // nothing that it would not get back after a restart.
 func (m *Meter) distribute(ctx context.Context, next *ledger) {
+	made := time.Now() // The wait for a silent replica belongs to the next round.
 	c, encoded := m.opts.Cluster, next.encode()
 	leaderrpc.CallAll(ctx, c, c.OtherMembers(), newLedgerPath, encoded) // A replica that misses it fetches it.
 	if ctx.Err() == nil {
-		m.publish(next, encoded)
+		m.publish(next, encoded, made)
 	}
 }
 
@@ -160,7 +161,7 @@ func (m *Meter) adopt(encoded []byte, err error) {
 		return
 	}
 	if l, err := decodeLedger(encoded); err == nil {
-		m.publish(l, encoded)
+		m.publish(l, encoded, time.Now())
 	}
 }
 

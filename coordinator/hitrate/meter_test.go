@@ -271,7 +271,7 @@ func TestMeter_AdoptsALedgerOfALaterTermWithAnEarlierRound(t *testing.T) {
 	meterAt := func(term, round uint64) *Meter {
 		m, l := New(Options{}), (&ledger{}).next()
 		l.Term, l.Round = term, round
-		m.publish(l, l.encode())
+		m.publish(l, l.encode(), time.Now())
 		return m
 	}
 	fetch := func(m, from *Meter) {

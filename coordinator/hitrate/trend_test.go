@@ -86,3 +86,30 @@ func TestMeter_TotalsNeverFallOnARestartedLeader(t *testing.T) {
 		}
 	})
 }
+
+// The window of the rates, and the tokens per second of each server, depend on the ledger's clock.
+func TestMeter_KeepsTimeWhileAReplicaIsSilent(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.start("a", withoutP2P)
+		before := f.settle().Activity.Clock
+		f.locked(func() { f.silent = "2" })
+		time.Sleep(figures.Window)
+		got := time.Duration(f.meters[0].Report().Activity.Clock-before) * time.Millisecond
+		if (got - figures.Window).Abs() > minRoundLength {
+			t.Errorf("the ledger's clock has advanced by %v in %v", got, figures.Window)
+		}
+	})
+}
+
+// A leader of the previous release records no lookups. If the server's whole past counted as recent requests, a few
+// lucky ones would pass for a significant peak.
+func TestLedger_CountsNoRequestsSinceAReadingThatLacksThem(t *testing.T) {
+	l := (&ledger{Servers: map[string]serverReading{
+		"a": {Models: byModel{"m": {Prompt: 1e9}}},
+	}}).next()
+	l.record("a", reading{models: byModel{"m": {Prompt: 1e9 + 1000}}, lookups: 1e6, followsScrape: true})
+	l.record("a", reading{models: byModel{"m": {Prompt: 1e9 + 3000}}, lookups: 1e6 + 2, followsScrape: true})
+	if got := l.traffic; got.Requests != 2 || got.Prompt != 3000 {
+		t.Errorf("got %+v, want 2 requests and 3000 tokens", got)
+	}
+}
