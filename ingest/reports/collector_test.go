@@ -34,6 +34,7 @@ type testCluster struct {
 	mu          sync.Mutex
 	replicas    map[string]*testReplica
 	connections map[string]int // for cache events, by replica
+	silent      string         // the replica whose machine does not respond
 }
 
 type testReplica struct {
@@ -101,7 +102,14 @@ func (r *testReplica) OtherMembers() []string {
 	return slices.DeleteFunc([]string{"n1", "n2", "n3"}, func(id string) bool { return id == r.id })
 }
 
-func (r *testReplica) CallMember(_ context.Context, id, path string, body []byte) ([]byte, error) {
+func (r *testReplica) CallMember(ctx context.Context, id, path string, body []byte) ([]byte, error) {
+	r.cluster.mu.Lock()
+	isSilent := id == r.cluster.silent
+	r.cluster.mu.Unlock()
+	if isSilent {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
 	other := r.cluster.replica(id)
 	if other == nil {
 		return nil, errors.New("unreachable")

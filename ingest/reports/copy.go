@@ -32,8 +32,9 @@ const (
 
 // catchingUp is the progress of a replica that has no totals yet.
 type catchingUp struct {
-	ledgers  map[string]*ledger // those that have arrived, by member
-	attempts int                // with a leader
+	ledgers map[string]*ledger // those that have arrived, by member
+	tried   time.Time          // the start of the last attempt
+	waited  time.Duration      // with a leader
 }
 
 // catchUp asks the other replicas for their ledgers, and settles this one if it has heard enough. Serve calls it every
@@ -46,9 +47,10 @@ func (c *Collector) catchUp(ctx context.Context, p *catchingUp) {
 		p.ledgers = map[string]*ledger{}
 	}
 	isComplete := c.opts.IsCurrent() // Until then, it may not know the members.
-	if isComplete {
-		p.attempts++
+	if isComplete && !p.tried.IsZero() {
+		p.waited += time.Since(p.tried)
 	}
+	p.tried = time.Now()
 	for _, member := range c.opts.Members.OtherMembers() {
 		if p.ledgers[member] != nil {
 			continue
@@ -59,7 +61,7 @@ func (c *Collector) catchUp(ctx context.Context, p *catchingUp) {
 			isComplete = false
 		}
 	}
-	others, isOverdue := slices.Collect(maps.Values(p.ledgers)), p.attempts > int(patience/exchangeInterval)
+	others, isOverdue := slices.Collect(maps.Values(p.ledgers)), p.waited >= patience
 	if isComplete || isOverdue || slices.ContainsFunc(others, func(l *ledger) bool { return l.IsSettled }) {
 		c.settle(others)
 		p.ledgers = nil

@@ -81,6 +81,23 @@ func TestTotals_WaitForTheReplicaThatHasThem(t *testing.T) {
 	})
 }
 
+// After a power cut, one machine stays off, so every call to it takes its whole timeout.
+func TestTotals_WaitNoLongerForASilentReplica(t *testing.T) {
+	withCluster(t, func(t *testing.T, c *testCluster) {
+		c.mu.Lock()
+		c.silent = "n3"
+		c.mu.Unlock()
+		c.kill("n2")
+		c.kill("n3")
+		c.start("n1")
+		c.start("n2")
+		c.run(patience+2*heartbeatInterval, pluginwire.Usage{Computed: 1}, c.startEngine("a"))
+		if !c.replica("n1").HasTotals() || !c.replica("n2").HasTotals() {
+			t.Errorf("a replica has no totals after %v", patience)
+		}
+	})
+}
+
 // Prometheus takes a counter that restarts from 0 for what it is, but not one that repeats earlier traffic.
 func TestTotals_StartFromZeroIfAllReplicasRestart(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *testCluster) {
