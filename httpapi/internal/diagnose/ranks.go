@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// rankStartTime is how long after one rank another may start. An engine that stores chunks has started all.
+	// rankStartTime is how long after one rank another may start. An engine that serves has started all.
 	rankStartTime = 2 * time.Minute
 	// maxHeartbeatAge is less than the problem's normal time, so the remains of an engine that has exited raise none.
 	maxHeartbeatAge = 45 * time.Second
@@ -24,7 +24,9 @@ func ReportMissingRanks(collector *reports.Collector, engines []registry.Instanc
 		for _, info := range engine.Workers {
 			w, _ := collector.Worker(info)
 			isRunning := now.Sub(time.UnixMicro(int64(info.LastHeartbeat))) <= maxHeartbeatAge
-			if len(w.Ranks) == 0 || !isRunning || !info.Stores && w.Uptime < rankStartTime {
+			// A rank adopts the chunks on its disk without waiting for the others.
+			isServing := info.Stores && (w.Disk == nil || w.Disk.RecoveredChunks == 0)
+			if len(w.Ranks) == 0 || !isRunning || !isServing && w.Uptime < rankStartTime {
 				continue
 			}
 			missing := slices.DeleteFunc(slices.Clone(w.Ranks), func(rank int64) bool {

@@ -59,6 +59,17 @@ func TestReportMissingRanks(t *testing.T) {
 	})
 }
 
+func TestReportMissingRanks_WaitsAsLongAfterARankHasAdoptedItsDisk(t *testing.T) {
+	withReportingFleet(t, 1, func(t *testing.T, f *reportingFleet) {
+		var tracker problem.Tracker
+		first := f.startRank("a", 0, 0, 1)
+		first.sent, first.disk = 4, &pluginwire.Disk{Persistent: true, RecoveredChunks: 4}
+		f.deliver(first)
+		wantUnseen(t, "while the other starts", f.watch(&tracker, rankStartTime, noTraffic))
+		wantUnseen(t, "after minutes", f.watch(&tracker, 2*time.Minute, noTraffic), "a engine_lacks_ranks problem")
+	})
+}
+
 // Six engines serve chats, and two are idle. Each is replaced in turn: its first rank deregisters while the other is
 // killed, and the ranks of its successor start 90 s apart. Its chats continue elsewhere, and return to the successor.
 func TestStatus_ShowsNothingInAnHourWithARollout(t *testing.T) {
