@@ -19,7 +19,7 @@ import (
 // An engine that computes 10,000 tokens a second sends 80 events for each rank and tier, and samples one chunk. Here,
 // it has one rank and one tier, and another engine holds every other sampled chunk.
 func BenchmarkPull_Samples(b *testing.B) {
-	const opsPerMessage, messagesPerSample, messagesPerRound, heldKeys = 20, 4, 2000, 1 << 18
+	const opsPerMessage, messagesPerSample, messagesPerRound, heldKeys = 20, 4, 200, 1 << 18
 	log := memlog.New()
 	collector := reports.New(reports.Options{Registry: log.Registry, IsCurrent: func() bool { return true }})
 	s := New(Options{Submitter: log, State: log, Session: newSession(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
@@ -38,7 +38,8 @@ func BenchmarkPull_Samples(b *testing.B) {
 	ingest := func(instance string, withSamples bool) time.Duration {
 		var frames [][]byte
 		for i := range messagesPerRound {
-			m := &lmcache.BatchedKVOperationMsg{InstanceID: instance, Location: "L"}
+			m := &lmcache.BatchedKVOperationMsg{InstanceID: instance, WorkerID: workerRef(instance).Worker,
+				Location: "L"}
 			for range opsPerMessage / 2 {
 				seq := sent[instance]
 				key := uint64(seq / 2)

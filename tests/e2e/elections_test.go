@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -9,10 +10,15 @@ import (
 func TestStatus_ReportsALeaderThatKeepsChanging(t *testing.T) {
 	t.Parallel()
 	c := StartCluster(t, 3, ClusterOptions{})
-	for range 6 { // two rolling restarts, each of which hits the leader every time
-		leader := c.Leader()
-		leader.Kill()
-		leader.Restart()
+	var waiting []*Replica
+	for range 6 { // two rolling restarts, which take the leader next whenever they can
+		if len(waiting) == 0 {
+			waiting = c.Replicas()
+		}
+		next := max(slices.Index(waiting, c.Leader()), 0)
+		waiting[next].Kill()
+		waiting[next].Restart()
+		waiting = slices.Delete(waiting, next, next+1)
 		c.Await()
 		for _, r := range c.Replicas() {
 			if status := text(t, r, "/admin/status"); strings.Contains(status, "leader_unstable") {
