@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import re
 import unittest
@@ -24,6 +25,14 @@ def expand(names: list[str]) -> list[str]:
         prefix, _, count = name.partition(":")
         expanded += [f"{prefix}{i}" for i in range(int(count))] if count else [name]
     return expanded
+
+
+async def resets(request: httpx.Request) -> httpx.Response:
+    raise httpx.ReadError("connection reset")
+
+
+async def proxy_error(request: httpx.Request) -> httpx.Response:
+    return httpx.Response(502, text="Bad Gateway")
 
 
 class Cluster:
@@ -73,7 +82,10 @@ class Cluster:
             disk = [{"location": "LocalDiskBackend", "key_count": 1}]
             return {"instances": [{"instance_id": e, "workers": [worker | {"locations": disk * e.startswith("disk")}]} for e in self.engines]}
         if url.path == "/directory/models":
-            return {"models": [model for model in self.case["models"] if model.get("cache_salt", "") == url.params["cache_salt"]]}
+            models = [model for model in self.case["models"] if url.params.get("cache_salt") in (None, model.get("cache_salt", ""))]
+            return {"models": [model for model in models if url.params.get("model_name") in (None, model["model_name"])]}
+        if url.path == "/directory/diagnose":
+            return {"holders": self.case.get("holders", [])}
         if url.path == "/diagnose":
             self.diagnoses += 1
             return {"reasons": [{"code": "prefix_only", "detail": "the diagnosis", "advice": ""}]}
@@ -103,13 +115,33 @@ class PatternTest(unittest.IsolatedAsyncioTestCase):
             with self.subTest(case["name"]):
                 await self.check(case)
 
+    async def test_one_address_leads_away_from_a_lost_replica(self) -> None:
+        asyncio.get_running_loop().set_debug(False)
+        VirtualTime()
+        for port, fault in itertools.product((9000, 9300), (hangs, resets, proxy_error)):
+            with self.subTest(port=port, fault=fault.__name__):
+                cluster = Cluster({"instances": ["a", "mp-1"], "models": []})
+                faults = {port: fault}
+
+                async def handle(request: httpx.Request, faults: Any = faults, cluster: Cluster = cluster) -> httpx.Response:
+                    response: httpx.Response = await faults.pop(request.url.port, cluster.handle)(request)
+                    return response
+
+                began = cluster.now()
+                http = httpx.AsyncClient(transport=httpx.MockTransport(handle))
+                async with http, kvctrl.AsyncClient("http://lb:9000", http=http) as client:
+                    result = await client.delete("*", range(1024))
+                self.assertEqual((result.error, {row.instance_id for row in result.results}), ("", {"a", "mp-1"}))
+                self.assertLess(cluster.now() - began, 5)
+
     async def check(self, case: dict[str, Any]) -> None:
         cluster = Cluster(case)
         command, pattern = case["command"].split()
         began = cluster.now()
         http = httpx.AsyncClient(transport=httpx.MockTransport(cluster.handle))
         async with http, kvctrl.AsyncClient("http://n1:9000,http://n2:9000", http=http) as client:
-            result = await getattr(client, command)(pattern, range(1024), cache_salt=case.get("tenant"), deadline=case.get("deadline", 120))
+            options = {"cache_salt": case.get("tenant"), "model_name": case.get("model"), "deadline": case.get("deadline", 120)}
+            result = await getattr(client, command)(pattern, range(1024), **options)
         failed = {row.instance_id for row in result.results if row.error}
         self.assertEqual((failed, bool(result.error)), (set(expand(case.get("failed", []))), "failed" in case), result.error)
         said = " ".join([*(row.error for row in result.results), *result.warnings]).strip()

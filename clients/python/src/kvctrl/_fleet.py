@@ -110,7 +110,8 @@ async def server_jobs(servers: Servers, names: list[str], registered: int, order
         return []
     if order.kind == "delete":
         models = await servers.stored_models(Turn(Run(deadline)))
-        return [partial(servers.delete, name, models) for name in names]
+        error = "" if models else await servers.name_error(Turn(Run(deadline)))
+        return [partial(servers.delete, name, models, error) for name in names]
     change = servers.pin if order.kind == "pin" else servers.unpin_all if order.tokens is None else servers.unpin
 
     async def job(pace: Pace) -> list[CommandResult]:

@@ -29,7 +29,7 @@ class Model(NamedTuple):
 
 
 class Servers:
-    """Runs one order on MP servers. The methods for pins, and stored_models, raise NoAnswer."""
+    """Runs one order on MP servers. All methods but delete raise NoAnswer."""
 
     def __init__(self, commands: Commands, asker: Asker, order: Order) -> None:
         self._commands, self._asker, self._order = commands, asker, order
@@ -61,9 +61,20 @@ class Servers:
             return [Model(order.model_name, order.world_size, self._tags)]
         return models
 
-    async def delete(self, server: str, models: list[Model], pace: Pace) -> list[CommandResult]:
-        """As on an engine, it is an error if the whole prompt stays."""
-        total = CommandResult(instance_id=server, location="all")
+    async def name_error(self, pace: Pace) -> str:
+        """Returns an error if the order's model is unknown, but another has the prompt. The name may then be a served one, and a
+        delete of nothing would leave the chunks that the caller means."""
+        name = self._order.model_name
+        if not name or (await read(self._asker, f"/directory/models?{urlencode({'model_name': name})}", pace))["models"]:
+            return ""
+        for holder in await self._holders(pace):
+            if without_deployment(holder.get("tags") or {}) == without_deployment(self._tags):
+                return f"no chunks are stored for the model {name!r}, which may be a served name; {holder['model_name']!r} has the prompt"
+        return ""
+
+    async def delete(self, server: str, models: list[Model], error: str, pace: Pace) -> list[CommandResult]:
+        """As on an engine, it is an error if the whole prompt stays. error is the outcome if there are no models."""
+        total = CommandResult(instance_id=server, location="all", error=error)
         for model in models:
             result = await self._commands.send_repeatable(self._asker, "/cache/delete", server, self._body(model, instance_id=server), pace)
             warnings = [warning for warning in result.warnings if not warning.startswith(("delete did nothing", "delete probably did nothing"))]
@@ -131,8 +142,7 @@ class Servers:
             if (model := Model(stored.name, order.world_size, without_deployment(stored.tags) | self._tags)) not in models:
                 models.append(model)
         if len(models) > 1:
-            body = with_fields(self._prompt, {"tags": self._tags})
-            holders = {holder["model_name"] for holder in (await read(self._asker, "/directory/diagnose", pace, body))["holders"]}
+            holders = {holder["model_name"] for holder in await self._holders(pace)}
             models = [model for model in models if model.name in holders] or models
         if len(models) == 1:
             return models[0]
@@ -141,6 +151,10 @@ class Servers:
         if not order.model_name:
             raise NoAnswer("the MP servers store no chunks with this cache_salt, tags and adapter, so pass the model_name")
         return Model(order.model_name, order.world_size, self._tags)
+
+    async def _holders(self, pace: Pace) -> list[Any]:
+        body = with_fields(self._prompt, {"tags": self._tags})
+        return list((await read(self._asker, "/directory/diagnose", pace, body))["holders"])
 
     def _shared_pin_id(self, model: Model) -> str:
         """A pin without an ID would be counted, so neither it nor its release could be repeated. With this one, all who pin

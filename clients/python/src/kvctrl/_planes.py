@@ -9,10 +9,12 @@ from typing import Any
 import httpx
 
 from ._answers import NoAnswer
-from ._ask import Asker, reason
+from ._ask import AllFailed, Asker, reason
+from ._pace import FLEET_HEDGE_AFTER, now
 
 ENGINES, SERVERS = "engines", "mp_servers"
 GRACE = 1.0  # seconds for which the other replicas are awaited after the first has responded
+MAX_REPEATS = 3
 
 
 @dataclass(frozen=True)
@@ -62,7 +64,7 @@ async def ask_status(asker: Asker, urls: list[str], deadline: float) -> dict[str
     async def ask(url: str) -> None:
         async with asker.at([url]) as one:
             try:
-                _, response = await one.ask("GET", "/admin/status", None, deadline, deadline)
+                response = await get_status(one, deadline)
                 if not response.is_success or "plane" not in response.json():
                     raise ValueError(reason(response))
                 found[url] = response.json()
@@ -85,3 +87,16 @@ async def ask_status(asker: Asker, urls: list[str], deadline: float) -> dict[str
     if not found:
         raise NoAnswer("; ".join(errors))
     return {url: found[url] for url in urls if url in found}
+
+
+async def get_status(asker: Asker, deadline: float) -> httpx.Response:
+    """Repeats a request that has arrived but got no status, because a load balancer may choose another replica."""
+    end, limit, repeats = now() + deadline, min(FLEET_HEDGE_AFTER, deadline), 0
+    while True:
+        try:
+            return (await asker.ask("GET", "/admin/status", None, limit, limit, probe=False))[1]
+        except AllFailed as e:
+            limit, repeats = min(2 * limit, end - now()), repeats + 1
+            may_pass = any(failure.sent and (failure.response is None or failure.response.is_server_error) for failure in e.failures)
+            if not may_pass or limit <= 0 or repeats > MAX_REPEATS:
+                raise

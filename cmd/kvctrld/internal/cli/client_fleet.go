@@ -214,6 +214,14 @@ func (c *clientCommand) runOnFleet(tasks []fleetTask, idle idleOutcome) error {
 	return cmp.Or(err, c.printJSONResponse(response), outcome)
 }
 
+// useOneScope keeps the MP servers from inferring a tenant or tags if engines are selected too, because those take only
+// what the user has named. readPrompt must have succeeded.
+func (c *clientCommand) useOneScope(selected *selection) {
+	if len(selected.engines) > 0 {
+		c.selector.hasSalt, c.selector.hasTags = true, true
+	}
+}
+
 // deleteOnFleet deletes the prompt on the selected engines and MP servers.
 func (c *clientCommand) deleteOnFleet(selected *selection, tier string, force bool) error {
 	locations, err := locationsOfTier(tier)
@@ -227,6 +235,7 @@ func (c *clientCommand) deleteOnFleet(selected *selection, tier string, force bo
 	if err := c.checkPromptToClear(); err != nil {
 		return err
 	}
+	c.useOneScope(selected)
 	onServers := c.serverDeletes(selected.servers, strings.ToLower(tier), force)
 	onEngines, err := c.engineDeletes(selected.engines, locations)
 	if err != nil {
@@ -269,6 +278,7 @@ func (c *clientCommand) pinOnFleet(selected *selection, location string, flags p
 	if _, err := c.readPrompt(); err != nil {
 		return err
 	}
+	c.useOneScope(selected)
 	onServers := c.serverPinTasks(selected, func() (serverPinChange, error) { return c.serverPin(flags) })
 	request := map[string]any{}
 	if flags.ttl != 0 {
@@ -288,6 +298,7 @@ func (c *clientCommand) unpinOnFleet(selected *selection, location, id string, a
 		if _, err := c.readPrompt(); err != nil {
 			return err
 		}
+		c.useOneScope(selected)
 	}
 	request := map[string]any{}
 	prepare := func() (serverPinChange, error) { return c.serverUnpin(id) }

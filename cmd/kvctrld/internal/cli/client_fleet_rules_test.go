@@ -31,9 +31,10 @@ type patternResponse struct {
 
 type patternCase struct {
 	Name, Command, Tenant string
+	Model                 string
 	Instances             []string
 	Responses             map[string][]string
-	Models                []any
+	Models, Holders       []any
 	FirstReplica          string `json:"first_replica"`
 	ServersPortClosed     bool   `json:"servers_port_closed"`
 	PerSecond             int    `json:"per_second"`
@@ -121,7 +122,7 @@ func (c *patternCluster) read(host, port, path string) map[string]any {
 	case "/directory/models":
 		return object{"models": c.Models}
 	case "/directory/diagnose", "/status":
-		return object{}
+		return object{"holders": c.Holders}
 	case "/diagnose":
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -154,6 +155,9 @@ func (c *patternCluster) read(host, port, path string) map[string]any {
 func (c *patternCluster) respond(target, id string) patternResponse {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if id == "" {
+		return patternResponse{HTTP: http.StatusBadRequest, Body: map[string]any{"detail": "it has no event_id"}}
+	}
 	now := time.Now()
 	if c.admitted[now.Unix()]++; c.PerSecond > 0 && c.admitted[now.Unix()] > c.PerSecond {
 		return patternResponse{HTTP: http.StatusTooManyRequests, Body: map[string]any{"detail": "why"}}
@@ -214,6 +218,9 @@ func checkPatternCase(t *testing.T, tt patternCase, responses map[string]pattern
 	if tt.Tenant != "" {
 		args = append(args, "--tenant", tt.Tenant)
 	}
+	if tt.Model != "" {
+		args = append(args, "--model", tt.Model)
+	}
 	began := time.Now()
 	code, stdout, said := kvctrld(args...)
 	if took := time.Since(began); took > time.Duration(cmp.Or(tt.MaxSeconds, 120))*time.Second {
@@ -248,5 +255,25 @@ func checkPatternCase(t *testing.T, tt patternCase, responses map[string]pattern
 	}
 	if tt.MaxOpen > 0 && cluster.maxOpen > tt.MaxOpen {
 		t.Errorf("got %d open operations, want at most %d", cluster.maxOpen, tt.MaxOpen)
+	}
+}
+
+func TestPattern_FailsIfTheTenantCannotBeInferred(t *testing.T) {
+	cluster := &patternCluster{patternCase: patternCase{Instances: []string{"mp-1"}, Models: []any{
+		map[string]any{"model_name": "m", "world_size": 1, "cache_salt": "a"},
+		map[string]any{"model_name": "m", "world_size": 1, "cache_salt": "b"},
+	}}}
+	server := httptest.NewTestServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/directory/diagnose" {
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		cluster.ServeHTTP(w, r)
+	}))
+	defer func(previous *http.Transport) { baseTransport = previous }(baseTransport)
+	baseTransport = server.Client().Transport.(*http.Transport)
+	code, stdout, stderr := kvctrld("delete", "*", "--tokens=0..1023", "--addr=http://n1:9300")
+	if code != exitFailed || !strings.Contains(stdout, "cannot find the tenant") {
+		t.Errorf("got exit code %d, %q and %q, want a failure on the server", code, stdout, stderr)
 	}
 }

@@ -112,6 +112,7 @@ func (c *clientCommand) serverPin(flags pinFlags) (serverPinChange, error) {
 	flags.id = cmp.Or(flags.id, sharedPinID(model, c.prompt.Tokens))
 	body := model.requestBody(c.prompt.Tokens)
 	maps.Copy(body, c.serverPinFields(flags))
+	body["event_id"] = c.newOperationID() // An attempt that a frozen replica delays must not undo a later unpin.
 	return func(t *fleetTurn, r *fleetRow) error {
 		pin, err := decodeResponse[pinResponse](
 			t.send(restRequest{plane: replica.Servers, method: http.MethodPost, path: "/cache/pins", body: body}))

@@ -264,6 +264,9 @@ func (c *clientCommand) selectOneScope() ([]modelIdentity, error) {
 	if len(selection.storedVariants) > 0 {
 		models = selection.storedVariants
 	}
+	if len(models) == 0 {
+		return nil, c.checkModelName(selection.excluded)
+	}
 	models = preferModels(models, isBaseModel)
 	scopeOf := func(m modelIdentity) modelIdentity {
 		return modelSelector{}.stripDeploymentTags(modelIdentity{Salt: m.Salt, Tags: m.Tags})
@@ -273,7 +276,10 @@ func (c *clientCommand) selectOneScope() ([]modelIdentity, error) {
 		scopes = append(scopes, scopeOf(m))
 	}
 	if len(scopes) > 1 {
-		holders := c.modelsWithPrompt(selection.promptSelector(c.selector))
+		holders, err := c.findModelsWithPrompt(selection.promptSelector(c.selector))
+		if err != nil {
+			return nil, fmt.Errorf("cannot find the tenant that has the prompt: %w", err)
+		}
 		scopes = slices.DeleteFunc(scopes, func(scope modelIdentity) bool {
 			return !slices.ContainsFunc(holders, func(m modelIdentity) bool { return scopeOf(m).equal(scope) })
 		})
@@ -286,6 +292,24 @@ func (c *clientCommand) selectOneScope() ([]modelIdentity, error) {
 		return nil, c.modelListError(scopes, "%d tenants or adapters have the prompt; select one with:", len(scopes))
 	}
 	return slices.DeleteFunc(models, func(m modelIdentity) bool { return !scopeOf(m).equal(scopes[0]) }), nil
+}
+
+// checkModelName returns an error if the selector's model is not among the stored ones, but another has the prompt. The
+// name may then be a served one, and a delete of nothing would leave the chunks that the user means.
+func (c *clientCommand) checkModelName(stored []modelIdentity) error {
+	isNamed := func(m modelIdentity) bool { return m.Name == c.selector.Name }
+	if !c.selector.hasName || len(stored) == 0 || slices.ContainsFunc(stored, isNamed) {
+		return nil
+	}
+	anyName := c.selector
+	anyName.hasName = false
+	holders, err := c.findModelsWithPrompt(anyName)
+	holders = slices.DeleteFunc(holders, func(m modelIdentity) bool { return !anyName.matches(m) })
+	if len(holders) == 0 {
+		return err
+	}
+	return c.modelListError(distinctModels(holders, func(m modelIdentity) modelIdentity { return m }),
+		"no chunks are stored for the model %q, which may be a served name. The prompt is stored for:", c.selector.Name)
 }
 
 var errNoStoredModel = errors.New("no chunks are stored yet on MP servers, so the model cannot be inferred")
@@ -305,20 +329,26 @@ func preferModels(models []modelIdentity, condition func(modelIdentity) bool) []
 	return preferred
 }
 
-// modelsWithPrompt returns the selector's models under which a prefix of the prompt is stored. It returns nil if the
-// request fails, so that the caller reports the ambiguity.
+// modelsWithPrompt is like findModelsWithPrompt, but returns nil if the request fails, so that the caller reports the
+// ambiguity.
 func (c *clientCommand) modelsWithPrompt(selector modelSelector) []modelIdentity {
+	holders, _ := c.findModelsWithPrompt(selector)
+	return holders
+}
+
+// findModelsWithPrompt returns the selector's models under which a prefix of the prompt is stored.
+func (c *clientCommand) findModelsWithPrompt(selector modelSelector) ([]modelIdentity, error) {
 	body := selector.requestFields()
 	body["token_ids"] = c.prompt.Tokens
 	response, err := c.postQuery(replica.Servers, "/directory/diagnose", body)
 	diagnosis, err := decodeResponse[struct{ Holders []modelIdentity }](response, err)
 	if err != nil {
-		return nil
+		return nil, err
 	}
 	for i, holder := range diagnosis.Holders {
 		diagnosis.Holders[i] = selector.stripSuffix(holder)
 	}
-	return diagnosis.Holders
+	return diagnosis.Holders, nil
 }
 
 // maxListedModels is the number of models that an error message lists.
