@@ -28,6 +28,7 @@ func TestKeys_AtLevel13(t *testing.T) {
 	}{
 		"keys by keys":                 {pins: []string{parts}, release: parts},
 		"some keys by keys":            {[]string{keys}, tail, false, []string{head}},
+		"keys beside another prompt":   {[]string{keys, second}, keys, false, []string{second}},
 		"a prompt by keys":             {[]string{prompt, second}, keys, false, []string{second}},
 		"a prompt by two suffixes":     {[]string{prompt, prompt}, parts, false, []string{prompt}},
 		"keys by their prompt":         {pins: []string{listed}, release: prompt},

@@ -25,8 +25,9 @@ func (d *Directory) KeyReleaseAtLevel13(named []NamedChunks) (legacy []NamedChun
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	t := &d.pinTable
-	i := slices.IndexFunc(legacy, func(n NamedChunks) bool {
-		return !n.Scope.anyWorld() && len(t.holdersOf(t.sharedScope(n.Scope), n.Hashes)) > 0
+	i := slices.IndexFunc(legacy, func(n NamedChunks) bool { // As in releaseNamed, a key's own count goes first.
+		return !n.Scope.anyWorld() && len(t.holdersOf(t.sharedScope(n.Scope), n.Hashes)) > 0 &&
+			!d.hasLegacyCount(n.Keys())
 	})
 	if i < 0 {
 		return legacy, nil, true
