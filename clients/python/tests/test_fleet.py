@@ -103,7 +103,8 @@ class Cluster:
         outcome = self.now() + response.get("seconds", 0.01), response
         if response["http"] == 200 or "status" in response["body"]:
             self.recorded[event_id] = outcome
-            self.max_open = max(self.max_open, sum(end > self.now() for end, _ in self.recorded.values()))
+            soon = self.now() + 1e-6  # asyncio can run a timer a nanosecond early.
+            self.max_open = max(self.max_open, sum(end > soon for end, _ in self.recorded.values()))
         return outcome
 
 
