@@ -60,7 +60,8 @@ const storageTile = l2 => ({
 });
 
 const serverCharts = (status, id, samples) => chartGrid({
-  status, samples, specs: [serverHitChart, requestedChart], filter: mark => mark.kind === "leader" || mark.subject === id,
+  status, samples, specs: [serverHitChart, requestedChart],
+  filter: mark => mark.kind === "leader" || mark.subject === id,
 });
 
 export const server = {
