@@ -365,7 +365,7 @@ func (o *oracle) checkOutcome(c *simCommand) {
 			continue
 		}
 		tokens := req.tokens
-		if c.clearsWithPlugin() { // Its ranks may differ, and the largest count is reported.
+		if c.clearsWithPlugin() || c.Kind == registry.CommandUnpin { // The ranks may differ. The largest count is reported.
 			for _, other := range c.requests {
 				tokens = max(tokens, other.tokens)
 			}
