@@ -15,7 +15,7 @@ from .._sharing import _labels, _weights
 from . import _durable, _journal, _leftovers, _saved_pins
 from ._recorder import ChunkRecorder, PinRecorder
 
-BATCH_FILES = 256  # how many files it handles before it yields. Each batch waits a millisecond for its events.
+BATCH_FILES = 64  # how many files it handles before it yields
 
 Offer = tuple[str, int, str]  # a directory, a chunk's hash and its entry
 
