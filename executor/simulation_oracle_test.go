@@ -365,7 +365,7 @@ func (o *oracle) checkOutcome(c *simCommand) {
 			continue
 		}
 		tokens := req.tokens
-		if c.clearsWithPlugin() || c.Kind == registry.CommandUnpin { // The ranks may differ. The largest count is reported.
+		if c.clearsWithPlugin() || c.Kind == registry.CommandUnpin { // The largest count of any rank is reported.
 			for _, other := range c.requests {
 				tokens = max(tokens, other.tokens)
 			}
