@@ -80,7 +80,8 @@ class Cluster:
         if url.path == "/instances":
             worker = {"worker_id": 0, "ip": "", "liveness": "alive"}
             disk = [{"location": "LocalDiskBackend", "key_count": 1}]
-            return {"instances": [{"instance_id": e, "workers": [worker | {"locations": disk * e.startswith("disk")}]} for e in self.engines]}
+            return {"instances": [{"instance_id": e, "workers": [worker | {"locations": disk * e.startswith("disk")}]}
+                                  | ({"disk": {"persistent": True}} if e.startswith("restarted") else {}) for e in self.engines]}
         if url.path == "/directory/models":
             models = [model for model in self.case["models"] if url.params.get("cache_salt") in (None, model.get("cache_salt", ""))]
             return {"models": [model for model in models if url.params.get("model_name") in (None, model["model_name"])]}

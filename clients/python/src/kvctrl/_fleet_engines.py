@@ -35,8 +35,9 @@ class Engines:
             return await self.delete(engine.instance_id, has_disk, pace)
         locations = [order.location or ""] if order.location or order.tokens is None else [CPU, DISK] if has_disk else [CPU]
         results = await self._in_locations(f"/{order.kind}", engine.instance_id, locations, pace)
-        if len(results) > 1 and results[0].code == "no_location":  # It caches only on its disk.
-            del results[0]
+        unused = [result for result in results if result.code == "no_location"]
+        if unused and len(results) > 1:  # Only its other cache has chunks.
+            results.remove(unused[0])
         return await self._judge_pins(results) if order.kind == "pin" else results
 
     async def delete(self, engine: str, has_disk: bool, pace: Pace) -> list[CommandResult]:

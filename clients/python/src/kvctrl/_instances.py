@@ -38,7 +38,7 @@ class Instance:
         if "workers" not in row:
             return cls(row["instance_id"], row["ip"], row["http_port"])
         workers = sorted(row["workers"], key=lambda worker: worker["worker_id"])
-        chunks: Counter[str] = Counter()
+        chunks: Counter[str] = Counter({"LocalDiskBackend": 0} if "disk" in row else {})  # After a restart, it reports its chunks later.
         for worker in workers:
             chunks.update({place["location"]: place["key_count"] for place in worker["locations"]})
         # A worker that kvctrl knows only from its cache events has no address.

@@ -42,12 +42,12 @@ func (s *selection) unlistedServers() []fleetTask {
 
 type selectedEngine struct {
 	id        string
-	hasDisk   bool // It has reported chunks on a disk.
+	hasDisk   bool // After a restart, the disk may not have reported any chunks yet.
 	listsPins bool
 }
 
 func selectedEngineOf(listed httpapi.ListedInstance) selectedEngine {
-	engine := selectedEngine{id: listed.Instance, listsPins: true}
+	engine := selectedEngine{id: listed.Instance, hasDisk: listed.Disk != nil, listsPins: true}
 	for _, worker := range listed.Workers {
 		engine.hasDisk = engine.hasDisk || slices.ContainsFunc(worker.Locations,
 			func(l registry.LocationInfo) bool { return l.Location == diskLocation })

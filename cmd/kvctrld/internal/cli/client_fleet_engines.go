@@ -139,8 +139,9 @@ func (c *clientCommand) enginePinTasks(
 			if hasLeft {
 				return rows
 			}
-			if len(rows) > 1 && rows[0].Code == string(executor.CauseNoLocation) { // It caches only on its disk.
-				rows = rows[1:]
+			isUnused := func(r fleetRow) bool { return r.Code == string(executor.CauseNoLocation) }
+			if i := slices.IndexFunc(rows, isUnused); i >= 0 && len(rows) > 1 { // Only its other cache has chunks.
+				rows = slices.Delete(rows, i, i+1)
 			}
 			for i, r := range rows {
 				rows[i].summary = fmt.Sprintf("unpinned %d tokens", r.Tokens)

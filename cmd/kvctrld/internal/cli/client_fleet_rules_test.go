@@ -137,6 +137,9 @@ func (c *patternCluster) read(host, port, path string) map[string]any {
 		if strings.HasPrefix(name, "disk") {
 			instance["workers"] = []object{{"locations": []object{{"location": diskLocation}}}}
 		}
+		if strings.HasPrefix(name, "restarted") {
+			instance["disk"] = object{"persistent": true}
+		}
 		if strings.HasPrefix(name, "mp") {
 			byPort["9300"] = append(byPort["9300"], instance)
 		} else {
